@@ -167,8 +167,8 @@ def pick_random_sequence(*, using: str) -> str:
     return rows.values_list("sequence", flat=True).first() or ""
 
 
-def _oldest_outgoing_rows(using: str, most: int = MAX_ROWS_PER_READ) -> Sequence[Outgoing]:
-    return list(Outgoing.objects.using(using).order_by("pk").defer("message")[:most])
+def _oldest_outgoing_rows(using: str, limit: int = MAX_ROWS_PER_READ) -> Sequence[Outgoing]:
+    return list(Outgoing.objects.using(using).order_by("pk").defer("message")[:limit])
 
 
 def _count_dead_letters(using: str) -> dict[str, dict[str, int]]:

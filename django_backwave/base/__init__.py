@@ -5,7 +5,7 @@
 - ``internal_signals.py`` has the private signals for ``contrib``.
 - ``task_receivers.py`` checks whether Django's task signals have receivers.
 - ``admin_emails.py`` reads the ``ADMINS`` setting for alerts and their system check.
-- ``tenants.py`` tells and activates the current tenant, and ``tenant_schemas.py`` carries a schema of
+- ``tenants.py`` returns and activates the current tenant, and ``tenant_schemas.py`` carries a schema of
   django-tenants from one thread to another. ``tenant_apps.py`` reads that package's settings.
 - ``views.py`` keeps ``ATOMIC_REQUESTS`` away from a view.
 """

@@ -102,8 +102,8 @@ def limit_cardinality(sums: Sums, known: Iterable[tuple[str, str, str]]) -> Sums
     return sum_by_key((renamed(key), numbers) for key, numbers in sums.items())
 
 
-def _value_or_other_if_full(value: str, admitted: set[str], most: int) -> str:
-    if len(admitted) <= most:
+def _value_or_other_if_full(value: str, admitted: set[str], max_values: int) -> str:
+    if len(admitted) <= max_values:
         admitted.add(value)
     return value if value in admitted else OTHER
 

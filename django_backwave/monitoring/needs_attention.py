@@ -193,7 +193,7 @@ def _dead_letter_concerns(metrics: Metrics) -> Iterator[Concern]:
         text %= {"number": number, "name": name, "error": error_label(error)}
         if rank < MAX_DESCENDANT_QUERIES and metrics.behind_failed_parents.by_queue:
             held = stuck_children.count_descendants(
-                ids, have_failed=True, most=MAX_ROWS_READ, using=metrics.using
+                ids, have_failed=True, limit=MAX_ROWS_READ, using=metrics.using
             )
             if held.value:
                 count = BoundedCount(value=held.value, more=held.more or number.more)

@@ -73,7 +73,7 @@ def test_waiting_count_includes_all_descendants_of_a_dead_letter(inbox, workflow
     assert Job.objects.filter(state=JobState.WAITING).count() == waiting
 
 
-def test_a_long_chain_gives_a_lower_bound(inbox, monkeypatch):
+def test_digest_count_is_a_lower_bound_for_a_long_chain(inbox, monkeypatch):
     monkeypatch.setattr(stuck_children, "MAX_WORKFLOW_LEVELS", 3)
     chain(parent := enqueue_job(), 5)
     finish_job(parent, FATAL)

@@ -115,7 +115,7 @@ class PaymentsHandler:
         on_message("payments")(book)
 
     def applier(self):
-        return MessageApplier(receivers.declared()["payments"], most=100, pause=self.pauses.append)
+        return MessageApplier(receivers.declared()["payments"], max_batch_size=100, pause=self.pauses.append)
 
     def apply(self, *batch, ack=None):
         self.applier().apply(batch, ack=ack or self.acked.extend, leave=self.left.append)

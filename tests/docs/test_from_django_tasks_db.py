@@ -239,7 +239,7 @@ def test_a_job_is_committed_only_together_with_its_saved_id(build_report):
 
 
 @same_on_all_databases
-def test_results_are_read_as_the_table_says(build_report):
+def test_documented_replacements_for_dbtaskresult_fields(build_report):
     table = code_in_last_column(PAGE, "Foreign keys to results")
     get_result, return_value, last_error = (cell[0] for cell in table.values())
     succeeded, failed = build_report.enqueue(2), build_report.enqueue(0)

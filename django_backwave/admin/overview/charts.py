@@ -50,7 +50,7 @@ def duration_chart(seconds: Sequence[float | None], axis: TimeAxis, *, aria_labe
 def _render_chart(
     bars: str,
     axis: TimeAxis,
-    most: float,
+    top_value: float,
     format_value: Callable[[float], str],
     *,
     tone: str,
@@ -60,7 +60,7 @@ def _render_chart(
         "",
         '<line x2="100%" y1="{0}" y2="{0}"/><text x="-6" y="{0}" dy="4" text-anchor="end">{1}</text>',
         (
-            (TOP_MARGIN_PIXELS + HEIGHT_PIXELS * (1 - part), format_value(most * part) if part else 0)
+            (TOP_MARGIN_PIXELS + HEIGHT_PIXELS * (1 - part), format_value(top_value * part) if part else 0)
             for part in (0, 0.5, 1)
         ),
     )

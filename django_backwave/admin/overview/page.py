@@ -99,9 +99,9 @@ def _problem_list_context(
 
 
 def _select_problems_to_show(
-    concerns: Iterable[tuple[Concern, Metrics]], most: int
+    concerns: Iterable[tuple[Concern, Metrics]], limit: int
 ) -> list[tuple[Concern, Metrics]]:
-    """Choose up to ``most`` problems to show, taking one of each kind in turn.
+    """Choose up to ``limit`` problems to show, taking one of each kind in turn.
 
     Taking turns keeps many problems of one kind, such as dead letters, from hiding a stuck queue.
     """
@@ -110,7 +110,7 @@ def _select_problems_to_show(
     for concern, metrics in concerns:
         seen[concern.word] += 1
         ranked[seen[concern.word], list(BADGE_LABELS).index(concern.word)] = concern, metrics
-    return [ranked[rank] for rank in sorted(sorted(ranked)[:most], key=lambda rank: rank[1])]
+    return [ranked[rank] for rank in sorted(sorted(ranked)[:limit], key=lambda rank: rank[1])]
 
 
 def _build_problem_list_item(

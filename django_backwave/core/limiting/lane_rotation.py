@@ -99,7 +99,7 @@ class LaneRotation:
             self._skipped_this_round.append(lane)
             self._opens_at = min(self._opens_at, now + (opens_in or math.inf))
 
-    def forget(self, lane: str) -> None:
+    def drop_empty_lane(self, lane: str) -> None:
         """Drop an empty lane."""
         del self._active[lane]
 

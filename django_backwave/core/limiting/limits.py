@@ -165,13 +165,13 @@ class Gate:
         rate = self.rate
         return max(0.0, self.closed_for, (self.level + 1 - self.numbers.burst) / rate if rate else 0.0)
 
-    def allowed_starts(self, most: int) -> int:
-        """Return how many jobs may start now, up to ``most``."""
+    def allowed_starts(self, wanted: int) -> int:
+        """Return how many jobs may start now, up to ``wanted``."""
         if self.numbers.at_once is not None:
-            most = min(most, self.numbers.at_once - self.held - self.kept)
+            wanted = min(wanted, self.numbers.at_once - self.held - self.kept)
         if self.rate:
-            most = min(most, math.floor(max(0.0, self.numbers.burst - self.level)) - self.kept)
-        return 0 if self.closed_for > 0 else max(0, most)
+            wanted = min(wanted, math.floor(max(0.0, self.numbers.burst - self.level)) - self.kept)
+        return 0 if self.closed_for > 0 else max(0, wanted)
 
     def count_start(self) -> None:
         """Count a job that has just started against the concurrency limit and the rate limit."""

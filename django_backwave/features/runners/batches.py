@@ -30,7 +30,9 @@ def run_batch(slots: Slots, first: ParentExecution, runner: Runner, max_extra: f
     extra_attempts: list[ParentExecution] = []
     permits = runner.permits
     if permits is not None and first.can_batch:
-        extra_attempts = slots.reserve(permits, most=max_extra, fits=partial(_can_join_batch, first, runner))
+        extra_attempts = slots.reserve(
+            permits, max_count=max_extra, fits=partial(_can_join_batch, first, runner)
+        )
     death = first.send(runner, extra_attempts)
     if permits is not None and extra_attempts:
         permits.wait(0.0 if death else RESERVATION_SECONDS)

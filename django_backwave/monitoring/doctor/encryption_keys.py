@@ -51,10 +51,10 @@ class KeyUsage:
                 for pk, keys in _keys_by_job(batch, using).items():
                     self._count(_DEAD_LETTER if state in GIVEN_UP else _UNFINISHED_JOB, pk, keys)
 
-    def _id_batches(self, rows: QuerySet[Any], most: int) -> Iterator[tuple[Any, ...]]:
-        ids = list(rows.order_by().values_list("pk", flat=True)[: most + 1])
-        self.is_partial |= len(ids) > most
-        return batched(ids[:most], BATCH_SIZE)
+    def _id_batches(self, rows: QuerySet[Any], limit: int) -> Iterator[tuple[Any, ...]]:
+        ids = list(rows.order_by().values_list("pk", flat=True)[: limit + 1])
+        self.is_partial |= len(ids) > limit
+        return batched(ids[:limit], BATCH_SIZE)
 
     def _count(self, kind: str, pk: object, keys: set[int | None]) -> None:
         for key in keys:

@@ -51,7 +51,7 @@ class Unavailable(Exception):
         self.remedy = remedy
 
 
-def format_count(number: int, singular: str, plural: str = "", *, most: int | None = None) -> str:
-    """Format a count, as in ``1 job`` or ``3 jobs``. Above ``most`` it gives ``at least 1,000 jobs``."""
+def format_count(number: int, singular: str, plural: str = "", *, limit: int | None = None) -> str:
+    """Format a count, as in ``1 job`` or ``3 jobs``. Above ``limit`` it gives ``at least 1,000 jobs``."""
     word = singular if number == 1 else plural or f"{singular}s"
-    return f"{number:,} {word}" if most is None or number <= most else f"at least {most:,} {word}"
+    return f"{number:,} {word}" if limit is None or number <= limit else f"at least {limit:,} {word}"

@@ -53,15 +53,15 @@ class QueueCounts(NamedTuple):
         return BoundedCount(value=self.by_queue[queue], more=self.more)
 
 
-def count_by_queue(jobs: Readable[Job], most: int) -> QueueCounts:
-    """Return the number of jobs in each queue, counting only the first ``most`` of ``jobs``."""
-    counts = Counter[str](dict(_count_jobs_by_columns(jobs, ["queue"], most + 1)))
-    return QueueCounts(counts, counts.total() > most)
+def count_by_queue(jobs: Readable[Job], limit: int) -> QueueCounts:
+    """Return the number of jobs in each queue, counting only the first ``limit`` of ``jobs``."""
+    counts = Counter[str](dict(_count_jobs_by_columns(jobs, ["queue"], limit + 1)))
+    return QueueCounts(counts, counts.total() > limit)
 
 
-def _count_jobs_by_columns(jobs: Readable[Job], columns: list[str], most: int) -> list[Any]:
-    """Group the first ``most`` jobs by ``columns``. Return each group's values and count, sorted by queue."""
-    first, listed = jobs.values(*columns)[:most], ", ".join(columns)
+def _count_jobs_by_columns(jobs: Readable[Job], columns: list[str], limit: int) -> list[Any]:
+    """Group the first ``limit`` jobs by ``columns``. Return groups with their counts, sorted by queue."""
+    first, listed = jobs.values(*columns)[:limit], ", ".join(columns)
     sql, params = first.query.get_compiler(jobs.db).as_sql()
     with connections[jobs.db].cursor() as cursor:
         cursor.execute(
@@ -105,15 +105,15 @@ def count_ready_jobs(
     table = connection.ops.quote_name(Job._meta.db_table)
     bounds = {"<= %(at)s": most_due, "> %(at)s": most_later, "> %(at)s AND due_at <= %(soon)s": most_later}
 
-    def count_sql(due: str, most: int) -> str:
+    def count_sql(due: str, limit: int) -> str:
         ranges = " UNION ALL ".join(
             f"""SELECT 1 AS one FROM (
                 SELECT due_at FROM {table}
                  WHERE state = {READY} AND queue = %(queue)s AND priority = {priority:d} AND due_at {due}
-                 ORDER BY due_at LIMIT {most + 1:d}) track"""
+                 ORDER BY due_at LIMIT {limit + 1:d}) track"""
             for priority in priorities
         )
-        return f"(SELECT COUNT(*) FROM ({ranges} LIMIT {most + 1:d}) jobs)"
+        return f"(SELECT COUNT(*) FROM ({ranges} LIMIT {limit + 1:d}) jobs)"
 
     stored = partial(InstantField().get_db_prep_value, connection=connection)
     with connection.cursor() as cursor:

@@ -226,10 +226,10 @@ class Metrics:
         """The number of busy slots, and the total number of slots, of the live workers."""
         return sum(map(self.busy_slots, self.workers)), sum(each.concurrency for each in self.workers)
 
-    def longest_running_jobs(self, most: int) -> list[Lease]:
+    def longest_running_jobs(self, limit: int) -> list[Lease]:
         """Return the jobs whose handlers started first."""
         started = self.leases.exclude(started_at=None).order_by("started_at")
-        return list(started.only("name", "worker", "attempt", "unstarted", "started_at", "progress")[:most])
+        return list(started.only("name", "worker", "attempt", "unstarted", "started_at", "progress")[:limit])
 
     @cached_property
     def stall_detector(self) -> StallDetector:
@@ -257,12 +257,12 @@ class Metrics:
         return found
 
     def _search_longest_wait(
-        self, queue: str, priority: int, most: int, skip_names: Collection[str] = ()
+        self, queue: str, priority: int, limit: int, skip_names: Collection[str] = ()
     ) -> float:
         """Return the longest wait of ready jobs that may be backdated, or 0 if none of them is due."""
         jobs = ready_jobs(self.using).filter(queue=queue, priority=priority)
         with force_index("backwave_claim", self.using):
-            wait = backdated.find_longest_wait(jobs, self.at, most=most, skip_names=skip_names)
+            wait = backdated.find_longest_wait(jobs, self.at, limit=limit, skip_names=skip_names)
         if wait is None:
             return 0.0
         age = seconds_between(wait.since, self.at)
@@ -449,16 +449,16 @@ class Metrics:
         """The number of jobs per queue that wait for a failed parent."""
         if not self._waiting_queues:
             return QueueCounts(Counter())
-        return stuck_children.count_jobs_behind_failures(most=self._bounds.waiting, using=self.using)
+        return stuck_children.count_jobs_behind_failures(limit=self._bounds.waiting, using=self.using)
 
     @cached_property
     def _waiting_sample(self) -> waiting_sample.WaitingSample:
         """The jobs that the rules for parents, keys and sequences examine."""
         most = self._bounds.children
-        sample = waiting_sample.sample_waiting_jobs(self._waiting_queues, most=most, using=self.using)
+        sample = waiting_sample.sample_waiting_jobs(self._waiting_queues, limit=most, using=self.using)
         if not sample.more:
             return sample
-        next_jobs = sequences.sample_next_jobs(self.leases, most=most, using=self.using)
+        next_jobs = sequences.sample_next_jobs(self.leases, limit=most, using=self.using)
         return sample._replace(jobs=list(dict.fromkeys(sample.jobs + next_jobs)))
 
     @cached_property

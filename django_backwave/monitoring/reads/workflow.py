@@ -36,7 +36,7 @@ class Workflow:
         while level := [UUID(int=each) for each in self._ids - searched]:
             searched |= self._ids
             for batch in batched(level, BATCH_SIZE):
-                latches = _select_latches(batch, before, most=MAX_JOBS, using=using)
+                latches = _select_latches(batch, before, limit=MAX_JOBS, using=using)
                 for parent, child in ((parent.int, child.int) for parent, child in latches):
                     self.parents[child].add(parent)
                     self.children[parent].add(child)
@@ -65,8 +65,8 @@ class Workflow:
 
 @compiled.cached_statement
 def _select_latches(
-    job_ids: Collection[UUID], known: Collection[UUID], *, most: int, using: str
+    job_ids: Collection[UUID], known: Collection[UUID], *, limit: int, using: str
 ) -> Statement:
     latches = Latch.objects.using(using).only("parent_id", "child").readable().exclude(is_ordering_latch())
     own, read = (Q(parent_id__in=ids) | Q(child_id__in=ids) for ids in (job_ids, known))
-    return compile_select(latches.filter(own & ~read).values_list("parent_id", "child_id")[:most])
+    return compile_select(latches.filter(own & ~read).values_list("parent_id", "child_id")[:limit])

@@ -313,7 +313,7 @@ class LimitClaimer:
     def _handle_empty_lane(self, lane: str) -> None:
         # A lane read from a remembered position may have jobs before it, so then forget only the position.
         if not self._watermarks.drop(lane):
-            self.rotation.forget(lane)
+            self.rotation.drop_empty_lane(lane)
 
     def _skip_blocked_lanes(self, gates_by_lane: GatesByLane) -> None:
         """Skip for a while the lanes whose own tenant has reached a limit.

@@ -44,10 +44,10 @@ def list_pauses(kind: Pause.Kind, *, using: str) -> list[Pause]:
     return list(Pause.objects.using(using).filter(kind=kind).order_by("target")[:MAX_PAUSES])
 
 
-def count_up_to(jobs: QuerySet[Any], most: int) -> BoundedCount:
+def count_up_to(jobs: QuerySet[Any], limit: int) -> BoundedCount:
     """Count jobs up to a bound."""
-    number = jobs[: most + 1].count()
-    return BoundedCount(value=min(number, most), more=number > most)
+    number = jobs[: limit + 1].count()
+    return BoundedCount(value=min(number, limit), more=number > limit)
 
 
 def count_jobs_ahead(

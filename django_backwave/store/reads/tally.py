@@ -57,9 +57,9 @@ def _rows_in_period(period: range, using: str, scope: Scope = ALL_ATTEMPTS) -> Q
     return rows.filter(In(F("span") + 0, spans))
 
 
-def has_more_rows_than(most: int, period: range, *, using: str) -> bool:
-    """Whether the period has more than ``most`` rows."""
-    return _rows_in_period(period, using)[most:].exists()
+def has_more_rows_than(limit: int, period: range, *, using: str) -> bool:
+    """Whether the period has more than ``limit`` rows."""
+    return _rows_in_period(period, using)[limit:].exists()
 
 
 def counted_values(column: Literal["name", "queue"], *, using: str) -> set[str]:

@@ -113,7 +113,7 @@ def confirmation_page(
 
 
 def _cancelled_children_warning(job_ids: Collection[UUID]) -> str:
-    count = latches.count_children_of_dead_letters(job_ids, most=MAX_PARENTS, using=jobs_database())
+    count = latches.count_children_of_dead_letters(job_ids, limit=MAX_PARENTS, using=jobs_database())
     if not count:
         return ""
     text = ngettext(

@@ -146,7 +146,7 @@ def report_requeued_descendants(request: HttpRequest, outcomes: list[OperationRe
 
 def warn_that_children_are_cancelled(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
     """Show how many jobs wait for these jobs, if any do. Call this before the cancel."""
-    if count := latches.count_waiting_children(list(job_ids), most=MAX_PARENTS, using=jobs_database()):
+    if count := latches.count_waiting_children(list(job_ids), limit=MAX_PARENTS, using=jobs_database()):
         text = ngettext(
             "The cancel also reaches %(count)s job that comes next, and so on. A requeue undoes that.",
             "The cancel also reaches %(count)s jobs that come next, and so on. A requeue undoes that.",

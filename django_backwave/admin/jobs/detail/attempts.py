@@ -59,20 +59,21 @@ class AttemptsSection:
 
 
 def load_attempts(
-    job: Job, *, now: datetime, secrets: bool, using: str, most: int = KEPT_ATTEMPTS
+    job: Job, *, now: datetime, secrets: bool, using: str, limit: int = KEPT_ATTEMPTS
 ) -> AttemptsSection:
     """Load a job's newest attempts for display.
 
     Error messages, tracebacks and logs are read only if ``secrets`` is true (the user may see payloads).
     """
     history = {
-        each.number: each for each in lookups.attempt_history(job.pk, secrets=secrets, most=most, using=using)
+        each.number: each
+        for each in lookups.attempt_history(job.pk, secrets=secrets, most=limit, using=using)
     }
     parts = {number: _display_ended_attempt(each, now, secrets=secrets) for number, each in history.items()}
     if display.state_of(job) is JobState.RUNNING:
         parts.setdefault(job.attempt, _display_running_attempt(job, now))
     logs = (
-        {each.attempt: each.text for each in reads.newest_logs(job.pk, most=most, using=using)}
+        {each.attempt: each.text for each in reads.newest_logs(job.pk, most=limit, using=using)}
         if secrets
         else {}
     )

@@ -75,39 +75,39 @@ def find_queues_led_by_backdated_jobs(ranges: Iterable[tuple[str, int]], *, usin
 
 
 def find_longest_wait(
-    jobs: QuerySet[Job], at: datetime, *, most: int, skip_names: Collection[str] = ()
+    jobs: QuerySet[Job], at: datetime, *, limit: int, skip_names: Collection[str] = ()
 ) -> Wait | None:
     """Return the longest wait among the due ``jobs``, which must be one index range sorted by due time.
 
-    The result is exact for up to ``most`` jobs, and otherwise a lower bound.
+    The result is exact for up to ``limit`` jobs, and otherwise a lower bound.
     """
     waits = (
         Wait(waiting_since(job.due_at, job.enqueued_at, at), job.id, job.name)
-        for job in _sample_due_jobs(jobs, to_utc(at), most, skip_names)
+        for job in _sample_due_jobs(jobs, to_utc(at), limit, skip_names)
         if job.name not in skip_names
     )
     return min(waits, default=None)
 
 
 def _sample_due_jobs(
-    jobs: QuerySet[Job], at: datetime, most: int, skip_names: Collection[str]
+    jobs: QuerySet[Job], at: datetime, limit: int, skip_names: Collection[str]
 ) -> Iterator[Any]:
-    """Yield the first ``most`` due jobs, and some of the later ones that may have waited longer.
+    """Yield the first ``limit`` due jobs, and some of the later ones that may have waited longer.
 
-    Those came due before the first jobs' waits began, so ``most`` more are read backwards from that time.
+    Those came due before the first jobs' waits began, so ``limit`` more are read backwards from that time.
     A backlog may reach back further, so a few jobs are then read at twice the age, and so on.
     """
     rows = jobs.values_list("id", "name", "due_at", "enqueued_at", named=True)
-    first = list(rows.filter(due_at__lte=at).order_by(timestamp_order("due_at"))[:most])
+    first = list(rows.filter(due_at__lte=at).order_by(timestamp_order("due_at"))[:limit])
     yield from first
-    if len(first) < most:
+    if len(first) < limit:
         return
     starts = (waiting_since(job.due_at, job.enqueued_at, at) for job in first if job.name not in skip_names)
-    before, size = min(starts, default=at), most
+    before, size = min(starts, default=at), limit
     backwards = rows.order_by(timestamp_order("due_at", descending=True))
     while page := list(backwards.filter(due_at__lt=before)[:size]):
         yield from page
         next_age = max(2 * (at - to_utc(page[-1].due_at)), MIN_PROBE_AGE)
         if next_age >= at - to_utc(first[-1].due_at):
             return
-        before, size = at - next_age, min(most, PROBE_SIZE)
+        before, size = at - next_age, min(limit, PROBE_SIZE)

@@ -124,7 +124,7 @@ def _correct_backdated_heads(
         jobs = jobs_in_lane(queue, head.lane, using).filter(priority=priority)
         most = backdated.rows_per_range(len(to_search))
         with force_index("backwave_waiting", using):
-            wait = backdated.find_longest_wait(jobs, at, most=most, skip_names=paused.names)
+            wait = backdated.find_longest_wait(jobs, at, limit=most, skip_names=paused.names)
         if wait and wait.since < head.due_at:
             by_id[job_id] = queue, LaneHead(head.lane, wait.job_id, wait.name, wait.since)
     return list(by_id.values())

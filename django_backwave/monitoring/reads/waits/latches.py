@@ -53,27 +53,27 @@ def jobs_behind_failed_parents(*, using: str) -> QuerySet[Job]:
     )
 
 
-def count_waiting_children(job_ids: list[UUID], *, most: int, using: str) -> int:
+def count_waiting_children(job_ids: list[UUID], *, limit: int, using: str) -> int:
     """Count the waiting children that would also be cancelled if these jobs were cancelled."""
-    return _count_children(job_ids, UNFINISHED, (IfFailed.WAIT, IfFailed.CANCEL), most, using)
+    return _count_children(job_ids, UNFINISHED, (IfFailed.WAIT, IfFailed.CANCEL), limit, using)
 
 
-def count_children_of_dead_letters(job_ids: Collection[UUID], *, most: int, using: str) -> int:
+def count_children_of_dead_letters(job_ids: Collection[UUID], *, limit: int, using: str) -> int:
     """Count the waiting children that would be cancelled if these dead letters were discarded."""
-    return _count_children(job_ids, GIVEN_UP, (IfFailed.WAIT, HOLD), most, using)
+    return _count_children(job_ids, GIVEN_UP, (IfFailed.WAIT, HOLD), limit, using)
 
 
 def _count_children(
     job_ids: Collection[UUID],
     parent_states: Collection[int],
     if_failed: Collection[str],
-    most: int,
+    limit: int,
     using: str,
 ) -> int:
     parents = [pk for pk, state in queries.states_by_id(job_ids, using).items() if state in parent_states]
     latches = queries.shut_latches(using).filter(parent_id__in=parents, if_failed__in=if_failed)
     waiting = latches.alias(state=queries.related_job_column("child_id")).filter(state=JobState.WAITING.value)
-    return len(set(waiting.values_list("child_id", flat=True)[:most]))
+    return len(set(waiting.values_list("child_id", flat=True)[:limit]))
 
 
 class BlockingParent(NamedTuple):

@@ -100,21 +100,21 @@ def find_waits(jobs: Iterable[WaitingJob], at: datetime, *, using: str) -> list[
     ]
 
 
-def sample_next_jobs(running: QuerySet[Any], *, most: int, using: str) -> list[WaitingJob]:
+def sample_next_jobs(running: QuerySet[Any], *, limit: int, using: str) -> list[WaitingJob]:
     """Return the waiting jobs at the front of some sequences, which a crowd in their own queue can't hide.
 
     These are the sequences of the longest ``running`` jobs and of the oldest entries. One long sequence may
-    own all of those entries, so the first sequences by id are added. Each source gives up to ``most``.
+    own all of those entries, so the first sequences by id are added. Each source gives up to ``limit``.
     """
     if is_read_denied(JobSequence, using=using):
         return []
     rows = JobSequence.objects.using(using)
-    if not (ids := set(rows.order_by("pk").values_list("pk", flat=True)[:most])):
+    if not (ids := set(rows.order_by("pk").values_list("pk", flat=True)[:limit])):
         return []
     oldest_entries = SequenceEntry.objects.using(using).order_by("pk")
-    ids |= set(oldest_entries.values_list("sequence_id", flat=True)[:most])
+    ids |= set(oldest_entries.values_list("sequence_id", flat=True)[:limit])
     started = running.filter(sequence__isnull=False, started_at__isnull=False).order_by("started_at")
-    ids |= set(map(row_id_for, started.values_list("sequence", flat=True)[:most]))
+    ids |= set(map(row_id_for, started.values_list("sequence", flat=True)[:limit]))
     job_ids = sequences.entries_in_order(OuterRef("pk"), using).values("job_id")
     found = []
     for batch in batched(ids, queries.BATCH_SIZE):

@@ -69,12 +69,12 @@ def find_stuck_child_jobs(sampled: WaitingSample, at: datetime, *, using: str) -
     return StuckChildJobs(sorted(stranded), unnotified, sampled.more)
 
 
-def count_jobs_behind_failures(*, most: int, using: str, by: Collection[int] = REQUEUEABLE) -> QueueCounts:
+def count_jobs_behind_failures(*, limit: int, using: str, by: Collection[int] = REQUEUEABLE) -> QueueCounts:
     """Count, per queue, the jobs that wait for a parent or an earlier job of their sequence that has failed.
 
     ``by`` lists the states that count as failed.
     """
-    latches = _latches_of_failed_parents(using, by).values("child_id", "queue")[: most + 1]
+    latches = _latches_of_failed_parents(using, by).values("child_id", "queue")[: limit + 1]
     sql, params = latches.query.get_compiler(using).as_sql()
     with connections[using].cursor() as cursor:
         cursor.execute(
@@ -86,23 +86,23 @@ def count_jobs_behind_failures(*, most: int, using: str, by: Collection[int] = R
     rows_read = sum(row[2] for row in found)
     if GIVEN_UP.intersection(by):  # only dead letters block a sequence; cancelled jobs don't
         queues = sequences.entries_behind_dead_letters(using=using).values_list("queue", flat=True)[
-            : most + 1
+            : limit + 1
         ]
         counts += Counter(queues)
         rows_read += len(queues)
-    return QueueCounts(counts, rows_read > most)
+    return QueueCounts(counts, rows_read > limit)
 
 
-def job_ids_behind_failed_parents(queue: str, *, most: int, using: str) -> list[UUID]:
+def job_ids_behind_failed_parents(queue: str, *, limit: int, using: str) -> list[UUID]:
     """Return some jobs of a queue that wait for a failed parent. A job is listed once per such parent."""
     return list(
-        _latches_of_failed_parents(using).filter(queue=queue).values_list("child_id", flat=True)[:most]
+        _latches_of_failed_parents(using).filter(queue=queue).values_list("child_id", flat=True)[:limit]
     )
 
 
 def example_job_behind_failure(queue: str, *, using: str) -> UUID | None:
     """Return a job of a queue that waits for a failed parent, or behind a dead letter in its sequence."""
-    found = job_ids_behind_failed_parents(queue, most=1, using=using)
+    found = job_ids_behind_failed_parents(queue, limit=1, using=using)
     found = (
         found
         or sequences.entries_behind_dead_letters(using=using)
@@ -112,8 +112,10 @@ def example_job_behind_failure(queue: str, *, using: str) -> UUID | None:
     return next(iter(found), None)
 
 
-def count_descendants(job_ids: Collection[UUID], *, have_failed: bool, most: int, using: str) -> BoundedCount:
-    """Count the jobs that wait for ``job_ids``, directly or indirectly. Reads about ``most`` latches.
+def count_descendants(
+    job_ids: Collection[UUID], *, have_failed: bool, limit: int, using: str
+) -> BoundedCount:
+    """Count the jobs that wait for ``job_ids``, directly or indirectly. Reads about ``limit`` latches.
 
     ``have_failed`` means that these jobs have failed, and so block only the children that require a success.
     """
@@ -121,15 +123,15 @@ def count_descendants(job_ids: Collection[UUID], *, have_failed: bool, most: int
         queries.shut_latches(using).alias(state=queries.related_job_column("child_id")).filter(state=WAITING)
     )
     latches = holding.filter(if_failed__in=(IfFailed.WAIT, HOLD)) if have_failed else holding
-    level, found, unread = set(job_ids), set[UUID](), most
+    level, found, unread = set(job_ids), set[UUID](), limit
     if have_failed:
         found = set(
             sequences.entries_behind_dead_letters(by=job_ids, using=using).values_list("job_id", flat=True)[
-                : most + 1
+                : limit + 1
             ]
         )
-        if len(found) > most:
-            return BoundedCount(value=most, more=True)
+        if len(found) > limit:
+            return BoundedCount(value=limit, more=True)
     for _ in range(MAX_WORKFLOW_LEVELS):
         ids = list(latches.filter(parent_id__in=level).values_list("child_id", flat=True)[: unread + 1])
         level = set(ids[:unread]).difference(found, job_ids)

@@ -41,15 +41,15 @@ class WaitingSample(NamedTuple):
     more: bool = False
 
 
-def sample_waiting_jobs(queues: Collection[str], *, most: int, using: str) -> WaitingSample:
-    """Return the first ``most`` jobs and, if there are more, the longest due of each queue and priority."""
+def sample_waiting_jobs(queues: Collection[str], *, limit: int, using: str) -> WaitingSample:
+    """Return the first ``limit`` jobs and, if there are more, the longest due of each queue and priority."""
     if not queues:
         return WaitingSample([])
     waiting = Job.objects.using(using).filter(queries.WAITS_FOR_OTHER_JOBS)
-    found = _read_jobs(waiting.order_by("queue"), most + 1)
-    if len(found) <= most:
+    found = _read_jobs(waiting.order_by("queue"), limit + 1)
+    if len(found) <= limit:
         return WaitingSample(found)
-    page_size = max(most // len(queues), MIN_PAGE_SIZE)
+    page_size = max(limit // len(queues), MIN_PAGE_SIZE)
     cut_off_queue = found.pop().queue
     complete_queues = {job.queue for job in found} - {cut_off_queue}
     with force_index("backwave_waiting", using):
@@ -81,5 +81,5 @@ def _first_jobs_per_priority(jobs: QuerySet[Job], page_size: int) -> Iterator[Wa
         rest = jobs.filter(**{later: page[-1].priority})
 
 
-def _read_jobs(jobs: QuerySet[Any], most: int) -> list[WaitingJob]:
-    return [WaitingJob._make(row) for row in jobs.values_list(*WaitingJob._fields)[:most]]
+def _read_jobs(jobs: QuerySet[Any], limit: int) -> list[WaitingJob]:
+    return [WaitingJob._make(row) for row in jobs.values_list(*WaitingJob._fields)[:limit]]
