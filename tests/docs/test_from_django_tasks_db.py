@@ -23,8 +23,8 @@ from tests.worker.support import end_lease, wait_for_state
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
 same_on_all_databases = pytest.mark.extra_on("postgres", "mysql")
 
-PAGE = "django-tasks.md"
-NEW_BACKEND = find_code_block(PAGE, "# mysite/settings.py")
+PAGE = "django-tasks-db.md"
+NEW_BACKEND = find_code_block("django-tasks.md", "# mysite/settings.py")
 FLAGS = code_in_last_column(PAGE, "Flags of the worker")
 ONE_BY_ONE = FLAGS["runs one task at a time"][0].split()
 LONG_SHUTDOWN = FLAGS["finishes its task at a shutdown"][0].split()

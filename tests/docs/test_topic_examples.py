@@ -1,7 +1,6 @@
 """The short examples of the topic pages are run as they stand there, and do what their pages say."""
 
 import sys
-from contextvars import ContextVar
 from datetime import timedelta
 from importlib.util import module_from_spec, spec_from_file_location
 from unittest.mock import Mock, patch
@@ -310,31 +309,36 @@ def test_the_documented_tests_of_an_enqueue_and_an_outage_pass(import_code, mail
     shop.test_a_long_outage_makes_a_dead_letter(run_jobs)
 
 
-HANDLERS_OF_A_TENANT = """
-def headers(task):
-    return {"tenant": Tenant.objects.get().pk}
-
+HANDLERS_IN_A_TIME_ZONE = """
 @job
 def plain():
-    return current_tenant.get().cents
+    return timezone.get_current_timezone_name()
 
 @job
 async def asynchronous():
-    return current_tenant.get().cents
+    return timezone.get_current_timezone_name()
+
+def headers(task):
+    return {"user": user_id}
 """
 
 
 @pytest.mark.parametrize("handler", ["plain", "asynchronous"])
-def test_the_hook_that_queries_serves_both_kinds_of_handler(import_code, settings, order, handler):
-    hook = example("hooks", "class InTenant")
-    shop = import_code(hook, HANDLERS_OF_A_TENANT, Tenant=Account, current_tenant=ContextVar("tenant"))
-    settings.BACKWAVE = {"ON_ENQUEUE": [f"{shop.__name__}.headers"], "AROUND": [f"{shop.__name__}.InTenant"]}
+@pytest.mark.parametrize("has_user", [True, False])
+def test_the_hook_that_queries_serves_both_kinds_of_handler(import_code, settings, handler, has_user):
+    # A user's row stands in for the profile, and its last name for the time zone.
+    user = User.objects.create(last_name="Asia/Tokyo")
+    hook = example("hooks", "class InUserTimeZone").replace("user_id=", "pk=")
+    hook = hook.replace('"time_zone"', '"last_name"')
+    shop = import_code(hook, HANDLERS_IN_A_TIME_ZONE, Profile=User, user_id=user.pk if has_user else None)
+    hooks = {"ON_ENQUEUE": "headers", "AROUND": "InUserTimeZone"}
+    settings.BACKWAVE = {key: [f"{shop.__name__}.{name}"] for key, name in hooks.items()}
     result = getattr(shop, handler).enqueue()
 
     run_jobs()
 
     result.refresh()
-    assert result.return_value == order.cents
+    assert result.return_value == ("Asia/Tokyo" if has_user else settings.TIME_ZONE)
 
 
 ATOMIC_HANDLER_WITH_CALLBACK = """

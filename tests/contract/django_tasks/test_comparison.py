@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
 OURS = "django_backwave.BackWaveBackend"
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
-LISTED_DIFFERENCES = (DOCS / "django-tasks.md").read_text().partition("### What else differs")[2]
+LISTED_DIFFERENCES = (DOCS / "django-tasks-db.md").read_text().partition("## What else differs")[2]
 
 Point = namedtuple("Point", "x y")
 Size = IntEnum("Size", "SMALL LARGE")

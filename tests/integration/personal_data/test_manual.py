@@ -1,4 +1,4 @@
-"""The examples on the page *Personal data* work as they are written."""
+"""The examples on the pages about personal data, erasure and secrets work as they are written."""
 
 import shlex
 import subprocess
@@ -20,11 +20,12 @@ from tests.integration.personal_data.support import MARKER, columns_with_marker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
+PAGES = [DOCS / "personal-data.md", DOCS / "erasure.md", DOCS / "secrets.md"]
 FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
 
 
 def example_with(text):
-    [code] = [block.code for block in code_blocks(DOCS / "personal-data.md") if text in block.code]
+    [code] = [block.code for page in PAGES for block in code_blocks(page) if text in block.code]
     return code
 
 

@@ -33,7 +33,7 @@ def test_find_returns_only_the_tenants_messages():
 
 @pytest.mark.parametrize("are_pruned", [False, True])
 def test_the_manuals_erasure_spares_other_tenants_jobs_and_keys(admin_user, are_pruned):
-    [code] = [each.code for each in code_blocks(DOCS / "personal-data.md") if "def forget" in each.code]
+    [code] = [each.code for each in code_blocks(DOCS / "erasure.md") if "def forget" in each.code]
     exec(code, recipe := {})  # noqa: S102
     key = f"welcome:{admin_user.email}"
     _, *others = call_as_everyone(jobs.report_tenant.using(key=key).enqueue, admin_user)
