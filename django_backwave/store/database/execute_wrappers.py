@@ -1,4 +1,4 @@
-"""Installs execute wrappers beside the application's. ``docs/compatibility.md`` lists them for users."""
+"""Installs execute wrappers beside the application's. ``docs/patches.md`` lists them for users."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
