@@ -13,7 +13,6 @@ from django_backwave.core.text.user_input import as_plain_string, clean_input, l
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
 from django_backwave.monitoring.reads.waits import limits as reads
-from django_backwave.monitoring.reads.waits import limits as tenants
 from django_backwave.store.database import clock
 from django_backwave.store.limits import declarations
 
@@ -81,7 +80,7 @@ def _clean_tenant_name(name: str, typed: str, names: Collection[str], using: str
     text = clean_input(typed)
     if "/" in text and limit_of(text) in names:
         text = tenant_of(text)
-    if text != typed and tenants.is_known_tenant(name, typed, using=using):
+    if text != typed and reads.is_known_tenant(name, typed, using=using):
         text = typed
     return limits.check_tenant(text, "each")
 
@@ -106,7 +105,7 @@ def override_warnings(key: str, using: str) -> Iterator[LimitOverrideWarning]:
     """Yield the reasons why an override for this limit or tenant may have no effect."""
     name, tenant = limit_of(key), tenant_of(key)
     yield from unused_limit_warnings(key, using)
-    if tenant and not tenants.is_known_tenant(name, tenant, using=using):
+    if tenant and not reads.is_known_tenant(name, tenant, using=using):
         yield _unknown_tenant_warning(name, tenant, using)
     if tenant and reads.limit_rows(using=using).filter(pk=name, set_at_once=0).exists():
         yield LimitOverrideWarning(
