@@ -24,14 +24,15 @@ class Sender:
     def __init__(self, rabbit, journal):
         self._rabbit, self._journal = rabbit, journal
 
-    def send(self, *calls):
-        bodies = [json.dumps({"journal": str(self._journal), "call": call}) for call in calls]
+    def send(self, *calls, after_commit=False):
+        common = {"journal": str(self._journal), "after_commit": after_commit}
+        bodies = [json.dumps({**common, "call": call}) for call in calls]
         self._rabbit.put(QUEUE, [(body, {"message_id": uuid4().hex}) for body in bodies])
 
-    def perform(self, *calls):
+    def perform(self, *calls, after_commit=False):
         """Send messages, and return their handlers' results."""
         self._journal.unlink(missing_ok=True)
-        self.send(*calls)
+        self.send(*calls, after_commit=after_commit)
         wait_until(lambda: len(read_journal(self._journal)) >= len(calls))
         return [json.loads(line) for line in read_journal(self._journal)]
 
@@ -49,7 +50,8 @@ def leftovers_consumer(*arguments, **environment):
         yield process
 
 
-def test_streams_and_directory_are_repaired_between_the_messages_of_a_batch(sender):
+@pytest.mark.parametrize("after_commit", [False, True], ids=["handlers", "callbacks"])
+def test_streams_and_directory_are_repaired_between_the_messages_of_a_batch(sender, after_commit):
     calls = [
         ["leave_stream_closed", "stdout"],
         ["print_line", "stdout"],
@@ -57,7 +59,7 @@ def test_streams_and_directory_are_repaired_between_the_messages_of_a_batch(send
         ["report_directory"],
     ]
     with leftovers_consumer() as process:
-        results = sender.perform(*calls * 20)
+        results = sender.perform(*calls * 20, after_commit=after_commit)
 
     assert results == [None, process.pid, None, os.getcwd()] * 20
     assert not Job.objects.exists()
