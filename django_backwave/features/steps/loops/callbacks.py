@@ -47,6 +47,11 @@ class RowCallbacks:
         """Whether the open batch has callbacks, which its commit will run."""
         return self._pending_count > 0
 
+    @property
+    def must_run_now(self) -> bool:
+        """Whether the batch must end, because another row could change a value that the callbacks read."""
+        return self._contexts.must_end_batch
+
     def expected_seconds(self) -> float:
         """Estimate how long the open batch's callbacks will take. Infinite until as many have been timed.
 
@@ -54,8 +59,6 @@ class RowCallbacks:
         """
         if self._pending_count > self._finished_count:
             return math.inf
-        if self._contexts.has_new_variable:
-            return math.inf  # before more rows set it, let the callbacks show whether they change it too
         return self._pending_count * self._mean_seconds
 
     def bind_new_callbacks(self, rows: LoopRows) -> None:

@@ -6,12 +6,16 @@ be invalid, and a callback's changes would be lost.
 A variable may instead collect the work of a whole batch for one callback, and a swap would lose that work. So
 a variable is left alone if a callback changes it, or if later rows add items to it. All are left alone while
 only each batch's first row has callbacks, because those may be registered once per transaction.
+
+A number may be a row's tenant or the batch's total, and nothing tells them apart. It is never swapped either.
+Instead, the batch ends after each row that has callbacks, which is right for both.
 """
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, ContextVar, Token, copy_context
-from datetime import tzinfo
+from datetime import date, timedelta, tzinfo
+from numbers import Number
 from typing import Any, NamedTuple
 
 from django.utils import timezone, translation
@@ -37,10 +41,10 @@ class RowContexts:
         self._after_last_row = Context()
         self._is_first_row = True
         self._only_first_rows_have_callbacks = True
-        self._set_by_rows_with_callbacks: set[ContextVar[Any]] = set()
+        self._rows_change_a_quantity = False
         self._collecting: set[ContextVar[Any]] = set()
-        #: Whether the last row has callbacks, and has set a variable that no such row had set before.
-        self.has_new_variable = False
+        #: Whether the last row's callbacks must run before another row does.
+        self.must_end_batch = False
 
     def begin_batch(self) -> None:
         """Note the values from before the batch's first row."""
@@ -49,12 +53,14 @@ class RowContexts:
     def note_row(self, *, has_callbacks: bool) -> None:
         """Note what the row that has just ended has left."""
         before, self._after_last_row = self._after_last_row, copy_context()
-        self.has_new_variable = False
-        if has_callbacks:
-            changed = _changed_variables(before, self._after_last_row)
-            self.has_new_variable = not changed <= self._set_by_rows_with_callbacks
-            self._set_by_rows_with_callbacks |= changed
-            self._only_first_rows_have_callbacks &= self._is_first_row
+        self._rows_change_a_quantity = self._rows_change_a_quantity or any(
+            _is_quantity(later)
+            for each in _changed_variables(before, self._after_last_row)
+            for _, later in _changed_values(each, before.get(each), self._after_last_row.get(each))
+        )
+        self.must_end_batch = has_callbacks and self._rows_change_a_quantity
+        if has_callbacks and not self._is_first_row:
+            self._only_first_rows_have_callbacks = False
         self._is_first_row = False
 
     @contextmanager
@@ -80,7 +86,8 @@ class RowContexts:
         for variable in _changed_variables(row_values, self._after_last_row) - self._collecting:
             with suppress(LookupError):  # the row hasn't set it, and it has no default
                 value = row_values.run(variable.get)
-                if _has_gained_items(variable, value, self._after_last_row.get(variable)):
+                changes = _changed_values(variable, value, self._after_last_row.get(variable))
+                if any(_is_quantity(later) or _has_grown(earlier, later) for earlier, later in changes):
                     self._collecting.add(variable)
                 else:
                     tokens.append(variable.set(value))
@@ -93,14 +100,20 @@ def _changed_variables(before: Context, after: Context) -> set[ContextVar[Any]]:
     return {each for each in (*before, *after) if before.get(each, unset) is not after.get(each, unset)}
 
 
-def _has_gained_items(variable: ContextVar[Any], earlier: Any, later: Any) -> bool:
+def _changed_values(variable: ContextVar[Any], earlier: Any, later: Any) -> list[tuple[Any, Any]]:
+    """Return a changed variable's two values, or those of each changed attribute of asgiref's ``Local``."""
     if variable.name != "asgiref.local":
-        return _has_grown(earlier, later)
+        return [(earlier, later)]
     # A ``Local`` keeps all its attributes in one dict, which newer versions of asgiref wrap in an object.
-    earlier, later = getattr(earlier, "data", earlier), getattr(later, "data", later)
+    earlier, later = getattr(earlier, "data", earlier or {}), getattr(later, "data", later)
     if not (isinstance(earlier, dict) and isinstance(later, dict)):
-        return False
-    return any(_has_grown(value, later.get(name)) for name, value in earlier.items())
+        return []
+    return [(earlier.get(name), value) for name, value in later.items() if earlier.get(name) is not value]
+
+
+def _is_quantity(value: Any) -> bool:
+    kind = type(value)  # ``isinstance`` would evaluate a lazy object
+    return kind is not bool and issubclass(kind, Number | date | timedelta)
 
 
 def _has_grown(earlier: Any, later: Any) -> bool:

@@ -134,7 +134,11 @@ def test_one_callback_per_transaction_reads_what_all_rows_have_added(
     assert sorted(indexed) == list(ROWS)
 
 
-def test_one_callback_per_transaction_reads_the_total_of_all_rows(plain_workflow):
+@pytest.mark.parametrize("counted_rows", [ROWS, ROWS[2::3]], ids=["all rows", "some rows"])
+@pytest.mark.parametrize("has_other_callbacks", [False, True], ids=["alone", "beside others"])
+def test_one_callback_per_transaction_reads_the_whole_total(
+    plain_workflow, counted_rows, has_other_callbacks
+):
     totals, is_registered = [], False
 
     def report_total():
@@ -142,8 +146,12 @@ def test_one_callback_per_transaction_reads_the_total_of_all_rows(plain_workflow
         is_registered = False
         totals.append(total.get())
 
-    def count(_row):
+    def count(row):
         nonlocal is_registered
+        if has_other_callbacks:
+            transaction.on_commit(bool)
+        if row not in counted_rows:
+            return
         if not is_registered:
             is_registered = True
             total.set(0)
@@ -152,7 +160,7 @@ def test_one_callback_per_transaction_reads_the_total_of_all_rows(plain_workflow
 
     run_loop(plain_workflow, count)
 
-    assert sum(totals) == len(ROWS)
+    assert sum(totals) == len(counted_rows)
 
 
 def test_a_total_that_a_callback_resets_is_complete_beside_other_callbacks(plain_workflow):
@@ -174,34 +182,54 @@ def test_a_total_that_a_callback_resets_is_complete_beside_other_callbacks(plain
     assert sum(totals) == len(ROWS) - 4
 
 
-def test_callbacks_of_only_some_rows_get_their_own_rows_variable(plain_workflow):
+@pytest.mark.parametrize("kind_of_id", [int, str])
+def test_callbacks_of_only_some_rows_get_their_own_rows_variable(plain_workflow, kind_of_id):
     mails = []
 
     def send_some_mails_after_commit(row):
-        tenant.set(row)
+        tenant.set(kind_of_id(row))
         if row % 4 == 1:
             transaction.on_commit(lambda: mails.append(tenant.get()))
 
     run_loop(plain_workflow, send_some_mails_after_commit)
 
-    assert mails == list(ROWS[::4])
+    assert mails == list(map(kind_of_id, ROWS[::4]))
 
 
-def test_a_row_that_sets_a_variable_does_not_end_its_batch(plain_workflow, monkeypatch):
+@pytest.mark.parametrize("tenant_id", ["ada", 7])
+def test_a_row_without_callbacks_does_not_end_its_batch_by_setting_a_variable(
+    plain_workflow, monkeypatch, tenant_id
+):
     """Odd rows stand for a debit, which must commit together with the next row's credit."""
     monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.BATCH_SECONDS", 3600)
+    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.WRITE_LOCK_SECONDS", 3600)
     booked, booked_at_commits = [], set()
 
     def book(row):
         booked.append(row)
         if row == 9:
-            tenant.set("ada")
+            tenant.set(tenant_id)
         if row % 2 == 0:
             transaction.on_commit(lambda: booked_at_commits.add(len(booked)))
 
     run_loop(plain_workflow, book)
 
     assert [count for count in booked_at_commits if count % 2] == []
+
+
+def test_rows_that_set_a_name_keep_their_batches(plain_workflow, monkeypatch):
+    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.BATCH_SECONDS", 3600)
+    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.WRITE_LOCK_SECONDS", 3600)
+    visited, visited_at_commits = [], set()
+
+    def send_mail_after_commit(row):
+        visited.append(row)
+        tenant.set(f"tenant {row}")
+        transaction.on_commit(lambda: visited_at_commits.add(len(visited)))
+
+    run_loop(plain_workflow, send_mail_after_commit)
+
+    assert len(visited_at_commits) < 10
 
 
 def test_work_that_callbacks_collect_reaches_a_later_callback(plain_workflow):
