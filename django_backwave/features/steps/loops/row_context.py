@@ -42,6 +42,7 @@ class RowContexts:
         self._is_first_row = True
         self._only_first_rows_have_callbacks = True
         self._rows_change_a_quantity = False
+        self._set_by_rows_with_callbacks: set[ContextVar[Any]] = set()
         self._collecting: set[ContextVar[Any]] = set()
         #: Whether the last row's callbacks must run before another row does.
         self.must_end_batch = False
@@ -53,14 +54,19 @@ class RowContexts:
     def note_row(self, *, has_callbacks: bool) -> None:
         """Note what the row that has just ended has left."""
         before, self._after_last_row = self._after_last_row, copy_context()
+        changed = _changed_variables(before, self._after_last_row)
         self._rows_change_a_quantity = self._rows_change_a_quantity or any(
             _is_quantity(later)
-            for each in _changed_variables(before, self._after_last_row)
+            for each in changed
             for _, later in _changed_values(each, before.get(each), self._after_last_row.get(each))
         )
-        self.must_end_batch = has_callbacks and self._rows_change_a_quantity
-        if has_callbacks and not self._is_first_row:
-            self._only_first_rows_have_callbacks = False
+        self.must_end_batch = False
+        if has_callbacks:
+            # Before more rows set a new variable, let the callbacks show whether they change it too.
+            has_new_variable = not changed <= self._set_by_rows_with_callbacks
+            self.must_end_batch = has_new_variable or self._rows_change_a_quantity
+            self._set_by_rows_with_callbacks |= changed
+            self._only_first_rows_have_callbacks &= self._is_first_row
         self._is_first_row = False
 
     @contextmanager
@@ -87,7 +93,7 @@ class RowContexts:
             with suppress(LookupError):  # the row hasn't set it, and it has no default
                 value = row_values.run(variable.get)
                 changes = _changed_values(variable, value, self._after_last_row.get(variable))
-                if any(_is_quantity(later) or _has_grown(earlier, later) for earlier, later in changes):
+                if any(_may_be_collecting(earlier, later) for earlier, later in changes):
                     self._collecting.add(variable)
                 else:
                     tokens.append(variable.set(value))
@@ -114,6 +120,10 @@ def _changed_values(variable: ContextVar[Any], earlier: Any, later: Any) -> list
 def _is_quantity(value: Any) -> bool:
     kind = type(value)  # ``isinstance`` would evaluate a lazy object
     return kind is not bool and issubclass(kind, Number | date | timedelta)
+
+
+def _may_be_collecting(earlier: Any, later: Any) -> bool:
+    return (_is_quantity(earlier) and _is_quantity(later)) or _has_grown(earlier, later)
 
 
 def _has_grown(earlier: Any, later: Any) -> bool:

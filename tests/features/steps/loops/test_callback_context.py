@@ -1,7 +1,8 @@
 """An atomic loop's `on_commit` callbacks get their own row's context, and can still collect work."""
 
+import operator
 from contextvars import ContextVar
-from functools import partial
+from functools import partial, reduce
 
 import pytest
 from asgiref.local import Local
@@ -43,17 +44,18 @@ def test_each_callback_gets_its_rows_variable_and_the_handler_keeps_the_last(pla
     assert mails == [f"tenant {row}" for row in ROWS]
 
 
-def test_a_callback_does_not_get_a_variable_that_only_a_later_row_sets(plain_workflow):
+@pytest.mark.parametrize("tenant_id", ["ada", 7])
+def test_a_callback_does_not_get_a_variable_that_only_a_later_row_sets(plain_workflow, tenant_id):
     mails = []
 
     def send_mail_after_commit(row):
         if row == 12:
-            tenant.set("ada")
+            tenant.set(tenant_id)
         transaction.on_commit(lambda: mails.append(tenant.get()))
 
     run_loop(plain_workflow, send_mail_after_commit)
 
-    assert mails == [None] * 11 + ["ada"] * 19
+    assert mails == [None] * 11 + [tenant_id] * 19
 
 
 def test_each_callback_gets_its_rows_language_and_time_zone(plain_workflow, settings):
@@ -163,23 +165,24 @@ def test_one_callback_per_transaction_reads_the_whole_total(
     assert sum(totals) == len(counted_rows)
 
 
-def test_a_total_that_a_callback_resets_is_complete_beside_other_callbacks(plain_workflow):
-    totals = []
+@pytest.mark.parametrize(("zero", "one"), [(0, 1), ("", "x")], ids=["number", "text"])
+def test_a_total_that_a_callback_resets_is_complete_beside_other_callbacks(plain_workflow, zero, one):
+    pending, totals = ContextVar("pending", default=zero), []
 
     def report_total():
-        totals.append(total.get())
-        total.set(0)
+        totals.append(pending.get())
+        pending.set(zero)
 
     def count_from_the_fifth_row(row):
         transaction.on_commit(bool)
         if row >= 5:
-            if not total.get():
+            if not pending.get():
                 transaction.on_commit(report_total)
-            total.set(total.get() + 1)
+            pending.set(pending.get() + one)
 
     run_loop(plain_workflow, count_from_the_fifth_row)
 
-    assert sum(totals) == len(ROWS) - 4
+    assert reduce(operator.add, totals) == one * (len(ROWS) - 4)
 
 
 @pytest.mark.parametrize("kind_of_id", [int, str])
