@@ -768,29 +768,39 @@ LOOPS = [
     for name, file, old, new in (
         (
             "batch outside its position's transaction",
-            "loops",
+            "loops/row_loop",
             "step, atomic=self._atomic)",
             "step, atomic=False)",
         ),
         (
             "resumed from its start",
-            "loops",
+            "loops/row_loop",
             "LoopPosition.decode(step.result)\n        is_resumed",
             "LoopPosition()\n        is_resumed",
         ),
-        ("position moved back by an error", "loops", "result=None, detail=detail", "detail=detail"),
+        ("position moved back by an error", "loops/row_loop", "result=None, detail=detail", "detail=detail"),
         ("position erased by an error", "store/marks", 'del values["result"]', "pass"),
-        ("position past unfinished rows", "loops", "len(keys), keys[-1])", "len(keys), list(page)[-1])"),
-        ("commits half of a row", "loops", "if self._atomic or not finished", "if not finished"),
-        ("repeats the rows before an error", "loops", "if self._atomic or not finished", "if True"),
+        (
+            "position past unfinished rows",
+            "loops/row_loop",
+            "len(keys), keys[-1])",
+            "len(keys), list(page)[-1])",
+        ),
+        ("commits half of a row", "loops/row_loop", "if self._atomic or not finished", "if not finished"),
+        ("repeats the rows before an error", "loops/row_loop", "if self._atomic or not finished", "if True"),
         (
             "resumed with a whole batch",
-            "loops",
+            "loops/row_loop",
             "(was_interrupted or interrupts_for_test)",
             "interrupts_for_test",
         ),
-        ("ignores a stop within a batch", "loops", "until or self._is_asked_to_stop()", "until"),
-        ("without its last row", "keyset", '"lte", last', '"lt", last'),
+        (
+            "ignores a stop within a batch",
+            "loops/row_loop",
+            "must_run_now or self._is_asked_to_stop()",
+            "must_run_now",
+        ),
+        ("without its last row", "loops/keyset", '"lte", last', '"lt", last'),
     )
 ]
 
