@@ -11,11 +11,10 @@ A number may be a row's tenant or the batch's total, and nothing tells them apar
 Instead, the batch ends after each row that has callbacks, which is right for both.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, ContextVar, Token, copy_context
-from datetime import date, timedelta, tzinfo
-from numbers import Number
+from datetime import tzinfo
 from typing import Any, NamedTuple
 
 from django.utils import timezone, translation
@@ -118,8 +117,9 @@ def _changed_values(variable: ContextVar[Any], earlier: Any, later: Any) -> list
 
 
 def _is_quantity(value: Any) -> bool:
+    """Whether a value can be added to, and is no collection: a number, a date or an amount of money."""
     kind = type(value)  # ``isinstance`` would evaluate a lazy object
-    return kind is not bool and issubclass(kind, Number | date | timedelta)
+    return kind is not bool and hasattr(kind, "__add__") and not issubclass(kind, Sized)
 
 
 def _may_be_collecting(earlier: Any, later: Any) -> bool:

@@ -2,6 +2,7 @@
 
 import operator
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial, reduce
 
 import pytest
@@ -17,7 +18,14 @@ ROWS = range(1, 31)
 
 tenant = ContextVar("tenant", default=None)
 collected = ContextVar("collected", default=())
-total = ContextVar("total", default=0)
+
+
+@dataclass(frozen=True)
+class Money:
+    cents: int
+
+    def __add__(self, other):
+        return Money(self.cents + other.cents)
 
 
 def run_loop(workflow, function):
@@ -138,10 +146,11 @@ def test_one_callback_per_transaction_reads_what_all_rows_have_added(
 
 @pytest.mark.parametrize("counted_rows", [ROWS, ROWS[2::3]], ids=["all rows", "some rows"])
 @pytest.mark.parametrize("has_other_callbacks", [False, True], ids=["alone", "beside others"])
+@pytest.mark.parametrize("amount", [int, Money])
 def test_one_callback_per_transaction_reads_the_whole_total(
-    plain_workflow, counted_rows, has_other_callbacks
+    plain_workflow, counted_rows, has_other_callbacks, amount
 ):
-    totals, is_registered = [], False
+    total, totals, is_registered = ContextVar("total", default=amount(0)), [], False
 
     def report_total():
         nonlocal is_registered
@@ -156,13 +165,13 @@ def test_one_callback_per_transaction_reads_the_whole_total(
             return
         if not is_registered:
             is_registered = True
-            total.set(0)
+            total.set(amount(0))
             transaction.on_commit(report_total)
-        total.set(total.get() + 1)
+        total.set(total.get() + amount(1))
 
     run_loop(plain_workflow, count)
 
-    assert sum(totals) == len(counted_rows)
+    assert reduce(operator.add, totals) == amount(len(counted_rows))
 
 
 @pytest.mark.parametrize(("zero", "one"), [(0, 1), ("", "x")], ids=["number", "text"])
