@@ -14,7 +14,6 @@ from typing import Any
 
 from benchmarks import async_load, costs
 from benchmarks.contestants import BACKWAVE, BY_NAME, Contestant
-from benchmarks.environment import print_progress
 from benchmarks.figures import format_number, format_rate, format_ratio_with_interval, markdown_table
 from benchmarks.harness import Harness
 from benchmarks.measures import job_overhead
@@ -39,9 +38,7 @@ def measure(
     for turn, lineup in enumerate(costs.plan_rounds(contestants, CONTESTANTS, rounds, rounds)):
         for contestant in lineup:
             case = job_overhead.Case(contestant.name, SETUPS[contestant.name], jobs)
-            found = job_overhead.try_run(harness, case, counted=False)
-            results.append({"case": case.name, "round": turn, **found})
-            print_progress(f"  round {turn + 1}: {case.name}: {format_rate(found.get('rate'))} jobs/s")
+            results.append(job_overhead.time_case(harness, case, turn))
     return results
 
 

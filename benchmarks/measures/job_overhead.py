@@ -94,14 +94,19 @@ def measure(harness: Harness, cases: Sequence[Case], *, rounds: int, paired: int
     results = []
     for turn, lineup in enumerate(costs.plan_rounds(cases, cases[:2] if paired else (), rounds, paired)):
         for case in lineup:
-            found = try_run(harness, case, counted=False)
-            results.append({"case": case.name, "floor": case.baseline, "round": turn, **found})
-            print_progress(f"  round {turn + 1}: {case.name}: {format_rate(found.get('rate'))} jobs/s")
+            results.append({**time_case(harness, case, turn), "floor": case.baseline})
     for case in cases:
         count = try_run(harness, case, counted=True).get("statements")
         results.append({"case": case.name, "floor": case.baseline, "statements": count})
         print_progress(f"  {case.name}: {costs.format_statements(count)} statements a job")
     return results
+
+
+def time_case(harness: Harness, case: Case, turn: int) -> dict[str, Any]:
+    """Time a case in one round, and print its rate."""
+    found = try_run(harness, case, counted=False)
+    print_progress(f"  round {turn + 1}: {case.name}: {format_rate(found.get('rate'))} jobs/s")
+    return {"case": case.name, "round": turn, **found}
 
 
 def try_run(harness: Harness, case: Case, *, counted: bool) -> dict[str, Any]:

@@ -15,7 +15,6 @@ from typing import Any
 
 from benchmarks import costs
 from benchmarks.contestants import BY_NAME
-from benchmarks.environment import print_progress
 from benchmarks.figures import format_number, format_rate, format_ratio_with_interval, markdown_table
 from benchmarks.harness import Harness
 from benchmarks.measures import job_overhead
@@ -58,9 +57,7 @@ def measure(harness: Harness, *, jobs: int, rounds: int) -> list[dict[str, Any]]
     results = []
     for turn in range(rounds):
         for case_harness, case in cases:
-            found = job_overhead.try_run(case_harness, case, counted=False)
-            results.append({"case": case.name, "round": turn, **found})
-            print_progress(f"  round {turn + 1}: {case.name}: {format_rate(found.get('rate'))} jobs/s")
+            results.append(job_overhead.time_case(case_harness, case, turn))
     return results
 
 
