@@ -39,6 +39,7 @@ EXTRA_ON = {
     "0.6.0": ("mysql",),
     "0.7.0": ("mysql",),
     "1.0.0": ("mysql",),
+    "1.1.0": ("mysql",),
 }
 
 #: These have no tenants, parts or bounded schedules.

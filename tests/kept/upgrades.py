@@ -20,6 +20,7 @@ DUMP_TIMES = {
     "0.7.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "1.0.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "1.1.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
+    "1.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
 }
 
 

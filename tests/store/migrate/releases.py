@@ -13,4 +13,5 @@ RELEASES = {
     "0.7.0": "0032_sequences",
     "1.0.0": "0032_sequences",
     "1.1.0": "0032_sequences",
+    "1.2.0": "0032_sequences",
 }
