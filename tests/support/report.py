@@ -44,6 +44,9 @@ NEEDS_SNAPSHOT_ISOLATION = "needs innodb_snapshot_isolation"
 # Accepted in any run: the matrix also has the oldest Celery.
 NEEDS_NEW_CELERY = "needs Celery 5.7"
 
+# Accepted in any run: Django's queries can't be unpickled by another of its feature releases.
+NEEDS_SAME_DJANGO = "needs the version of Django that made the pickle"
+
 
 class CollectionCounts:
     """Counts what is decided before any test runs: errors, modules that skip themselves, tests left out.
@@ -211,7 +214,9 @@ def is_allowed_skip(reason: str, database: str) -> bool:
     """Say whether a skip is accepted in a single run: for what this database or machine lacks."""
     if may_skip(reason, database) or is_missing_program(reason):
         return True
-    if reason in ("MySQL has no switch that turns the check off", NEEDS_NEW_CELERY, NEEDS_SNAPSHOT_ISOLATION):
+    if reason in ("MySQL has no switch that turns the check off", NEEDS_SNAPSHOT_ISOLATION):
+        return True
+    if reason in (NEEDS_NEW_CELERY, NEEDS_SAME_DJANGO):
         return True
     if reason.startswith("only on "):
         return database not in reason.removeprefix("only on ").split(", ")
