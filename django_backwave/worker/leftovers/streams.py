@@ -79,8 +79,11 @@ def _replace_stream_of_log_handlers(closed: object, reopened: TextIO) -> None:
 
 
 def _is_closed(stream: Any) -> bool:
+    # A project's own class may be a proxy, whose ``closed`` describes only the file of the job that has just
+    # ended. The next job gives it another file, and would lose its output if the proxy were replaced.
     try:
-        return stream.closed is True
+        is_standard_class = type(stream).__module__.partition(".")[0] in sys.stdlib_module_names
+        return is_standard_class and stream.closed is True
     except ValueError:  # its buffer has been detached
         return True
     except Exception:

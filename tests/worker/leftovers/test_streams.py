@@ -74,6 +74,32 @@ def test_stream_that_is_not_closed_stays_whatever_its_type(stream, monkeypatch):
     assert sys.stdout is stream
 
 
+class StreamProxy(io.TextIOBase):
+    """Sends what each job prints to a file of that job."""
+
+    def __init__(self, target):
+        self.target = target
+
+    closed = property(lambda self: self.target.closed)
+
+    def fileno(self):
+        return self.target.fileno()
+
+
+@pytest.mark.parametrize("is_installed_at_import", [True, False], ids=["at import", "by a job"])
+def test_projects_proxy_stays_after_a_job_has_closed_its_own_target(is_installed_at_import, monkeypatch):
+    proxy = StreamProxy(sys.__stdout__)
+    monkeypatch.setattr(sys, "stdout", proxy if is_installed_at_import else sys.__stdout__)
+    streams = StandardStreams()
+    sys.stdout = proxy
+    with io.StringIO() as proxy.target:
+        pass
+
+    streams.restore_closed()
+
+    assert sys.stdout is proxy
+
+
 def test_stream_is_not_reopened_on_a_descriptor_that_belongs_to_another_file_now(tmp_path, monkeypatch):
     descriptor = os.open(tmp_path / "output", os.O_WRONLY | os.O_CREAT)
     with open(descriptor, "w", closefd=False) as original:
