@@ -216,6 +216,13 @@ def keep_process_pool():
     return pool.submit(os.getpid).result()
 
 
+def keep_manager_and_close_process_pool():
+    context = multiprocessing.get_context("fork")
+    kept.append(context.Manager())
+    with ProcessPoolExecutor(1, context) as pool:
+        pool.submit(os.getpid).result()
+
+
 def keep_busy_process_pool_and_daemon():
     pool_process = keep_process_pool()
     kept[-1].submit(time.sleep, 600)

@@ -56,8 +56,10 @@ def test_atexit_function_still_uses_a_thread_pool_after_process_pools_have_stopp
     assert read_journal(farewell) == ["goodbye"]
 
 
-def test_atexit_function_still_uses_a_process_pool_if_no_job_has_kept_one(tmp_path):
+@pytest.mark.parametrize("earlier_action", ["report_process_id", "keep_manager_and_close_process_pool"])
+def test_atexit_function_still_uses_a_process_pool_if_no_job_has_kept_one(tmp_path, earlier_action):
     with worker(overrides=ENDLESS_GRACE) as process:
+        perform(earlier_action)
         perform("use_process_pool_at_exit", tmp_path / "farewell")
         stop(process)
 
