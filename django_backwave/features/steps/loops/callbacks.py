@@ -66,15 +66,16 @@ class RowCallbacks:
 
         They run after the whole batch, and would otherwise all get those of its last row.
         """
-        pending_before = self._pending_count
+        new_callbacks = []
         for index in reversed(range(self._own_count, count_callbacks(self._connection))):
             callback = get_callback(self._connection, index)
             if isinstance(callback, _RowCallback):
                 break
             bound = _RowCallback(self._run_for_rows, rows, capture_row_context(), callback)
             replace_callback(self._connection, index, bound)
-            self._pending_count += 1
-        self._contexts.note_row(has_callbacks=self._pending_count > pending_before)
+            new_callbacks.append(callback)
+        self._pending_count += len(new_callbacks)
+        self._contexts.note_row(new_callbacks)
 
     def isolate_errors(self, step_name: str) -> None:
         """Log a failing callback, instead of letting it drop the callbacks of the other rows."""

@@ -7,14 +7,16 @@ A variable may instead collect the work of a whole batch for one callback, and a
 a variable is left alone if a callback changes it, or if later rows add items to it. All are left alone while
 only each batch's first row has callbacks, because those may be registered once per transaction.
 
-A number may be a row's tenant or the batch's total, and nothing tells them apart. It is never swapped either.
-Instead, the batch ends after each row that has callbacks, which is right for both.
+A number may be a row's tenant or the batch's total, and nothing tells them apart. So a value that is or holds
+one is never swapped either. Instead, the batch ends after each row with callbacks, which is right for both.
 """
 
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, ContextVar, Token, copy_context
+from dataclasses import fields, is_dataclass
 from datetime import tzinfo
+from functools import partial
 from typing import Any, NamedTuple
 
 from django.utils import timezone, translation
@@ -41,7 +43,8 @@ class RowContexts:
         self._is_first_row = True
         self._only_first_rows_have_callbacks = True
         self._rows_change_a_quantity = False
-        self._set_by_rows_with_callbacks: set[ContextVar[Any]] = set()
+        self._set_by_rows: set[ContextVar[Any]] = set()
+        self._seen_callbacks: set[object] = set()
         self._collecting: set[ContextVar[Any]] = set()
         #: Whether the last row's callbacks must run before another row does.
         self.must_end_batch = False
@@ -50,21 +53,26 @@ class RowContexts:
         """Note the values from before the batch's first row."""
         self._after_last_row, self._is_first_row = copy_context(), True
 
-    def note_row(self, *, has_callbacks: bool) -> None:
-        """Note what the row that has just ended has left."""
+    def note_row(self, callbacks: Sequence[Callable[[], object]]) -> None:
+        """Note the values and the callbacks that the row that has just ended has left."""
         before, self._after_last_row = self._after_last_row, copy_context()
         changed = _changed_variables(before, self._after_last_row)
         self._rows_change_a_quantity = self._rows_change_a_quantity or any(
-            _is_quantity(later)
+            _holds_quantity(later)
             for each in changed
             for _, later in _changed_values(each, before.get(each), self._after_last_row.get(each))
         )
+        if not changed <= self._set_by_rows:
+            self._set_by_rows |= changed
+            self._seen_callbacks.clear()
         self.must_end_batch = False
-        if has_callbacks:
-            # Before more rows set a new variable, let the callbacks show whether they change it too.
-            has_new_variable = not changed <= self._set_by_rows_with_callbacks
-            self.must_end_batch = has_new_variable or self._rows_change_a_quantity
-            self._set_by_rows_with_callbacks |= changed
+        if callbacks:
+            # Each callback must first show, without a swap, whether it changes the rows' variables too. If it
+            # reset a swapped total, the earlier rows would be counted twice.
+            functions = set(map(_identify_function, callbacks))
+            needs_trial = bool(self._set_by_rows) and not functions <= self._seen_callbacks
+            self._seen_callbacks |= functions
+            self.must_end_batch = needs_trial or self._rows_change_a_quantity
             self._only_first_rows_have_callbacks &= self._is_first_row
         self._is_first_row = False
 
@@ -99,6 +107,12 @@ class RowContexts:
         return tokens
 
 
+def _identify_function(callback: Callable[[], object]) -> object:
+    """Return what all rows' copies of one lambda, method or ``partial`` have in common."""
+    function = callback.func if isinstance(callback, partial) else callback
+    return getattr(function, "__code__", type(function))
+
+
 def _changed_variables(before: Context, after: Context) -> set[ContextVar[Any]]:
     """Compare by identity, because the ``==`` of a project's value may be slow, or raise."""
     unset = object()
@@ -122,8 +136,20 @@ def _is_quantity(value: Any) -> bool:
     return kind is not bool and hasattr(kind, "__add__") and not issubclass(kind, Sized)
 
 
+def _holds_quantity(value: Any) -> bool:
+    """Whether a value is a quantity, or is a dict, a named tuple or a dataclass with one in a field."""
+    kind = type(value)
+    if issubclass(kind, dict):
+        return any(map(_is_quantity, dict.values(value)))
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return any(map(_is_quantity, value))
+    if is_dataclass(kind):
+        return any(_is_quantity(getattr(value, field.name, None)) for field in fields(kind))
+    return _is_quantity(value)
+
+
 def _may_be_collecting(earlier: Any, later: Any) -> bool:
-    return (_is_quantity(earlier) and _is_quantity(later)) or _has_grown(earlier, later)
+    return (_holds_quantity(earlier) and _holds_quantity(later)) or _has_grown(earlier, later)
 
 
 def _has_grown(earlier: Any, later: Any) -> bool:

@@ -4,6 +4,7 @@ import operator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial, reduce
+from typing import NamedTuple
 
 import pytest
 from asgiref.local import Local
@@ -20,12 +21,31 @@ tenant = ContextVar("tenant", default=None)
 collected = ContextVar("collected", default=())
 
 
-@dataclass(frozen=True)
 class Money:
-    cents: int
+    def __init__(self, cents):
+        self.cents = cents
 
     def __add__(self, other):
         return Money(self.cents + other.cents)
+
+
+@dataclass(frozen=True)
+class Statistics:
+    cents: int
+
+
+class Sums(NamedTuple):
+    cents: int
+
+
+#: Ways to keep a total: how to make the value from a number, and how to read the number.
+TOTALS = {
+    "number": (int, int),
+    "money": (Money, operator.attrgetter("cents")),
+    "dataclass": (Statistics, operator.attrgetter("cents")),
+    "named tuple": (Sums, operator.attrgetter("cents")),
+    "dict": (lambda cents: {"EUR": cents}, operator.itemgetter("EUR")),
+}
 
 
 def run_loop(workflow, function):
@@ -146,16 +166,18 @@ def test_one_callback_per_transaction_reads_what_all_rows_have_added(
 
 @pytest.mark.parametrize("counted_rows", [ROWS, ROWS[2::3]], ids=["all rows", "some rows"])
 @pytest.mark.parametrize("has_other_callbacks", [False, True], ids=["alone", "beside others"])
-@pytest.mark.parametrize("amount", [int, Money])
+@pytest.mark.parametrize("kind_of_total", TOTALS)
 def test_one_callback_per_transaction_reads_the_whole_total(
-    plain_workflow, counted_rows, has_other_callbacks, amount
+    plain_workflow, counted_rows, has_other_callbacks, kind_of_total
 ):
-    total, totals, is_registered = ContextVar("total", default=amount(0)), [], False
+    wrap, unwrap = TOTALS[kind_of_total]
+    zero = wrap(0)
+    total, totals, is_registered = ContextVar("total", default=zero), [], False
 
     def report_total():
         nonlocal is_registered
         is_registered = False
-        totals.append(total.get())
+        totals.append(unwrap(total.get()))
 
     def count(row):
         nonlocal is_registered
@@ -165,13 +187,13 @@ def test_one_callback_per_transaction_reads_the_whole_total(
             return
         if not is_registered:
             is_registered = True
-            total.set(amount(0))
+            total.set(zero)
             transaction.on_commit(report_total)
-        total.set(total.get() + amount(1))
+        total.set(wrap(unwrap(total.get()) + 1))
 
     run_loop(plain_workflow, count)
 
-    assert reduce(operator.add, totals) == amount(len(counted_rows))
+    assert sum(totals) == len(counted_rows)
 
 
 @pytest.mark.parametrize(("zero", "one"), [(0, 1), ("", "x")], ids=["number", "text"])
@@ -194,7 +216,30 @@ def test_a_total_that_a_callback_resets_is_complete_beside_other_callbacks(plain
     assert reduce(operator.add, totals) == one * (len(ROWS) - 4)
 
 
-@pytest.mark.parametrize("kind_of_id", [int, str])
+@pytest.mark.parametrize("has_other_callbacks", [False, True], ids=["alone", "beside others"])
+@pytest.mark.parametrize("added_by_tenth_rows", ["", "x"], ids=["flushing rows add nothing", "all rows add"])
+def test_text_that_every_tenth_row_flushes_is_sent_once(
+    plain_workflow, has_other_callbacks, added_by_tenth_rows
+):
+    pending, sent = ContextVar("pending", default=""), []
+
+    def flush():
+        sent.append(pending.get())
+        pending.set("")
+
+    def add_text(row):
+        pending.set(pending.get() + ("x" if row % 10 else added_by_tenth_rows))
+        if has_other_callbacks:
+            transaction.on_commit(bool)
+        if row % 10 == 0:
+            transaction.on_commit(flush)
+
+    run_loop(plain_workflow, add_text)
+
+    assert "".join(sent) == "x" * 27 + added_by_tenth_rows * 3
+
+
+@pytest.mark.parametrize("kind_of_id", [int, str, lambda row: {"id": row}], ids=["number", "text", "dict"])
 def test_callbacks_of_only_some_rows_get_their_own_rows_variable(plain_workflow, kind_of_id):
     mails = []
 
