@@ -69,9 +69,9 @@ class RowContexts:
         if callbacks:
             # Each callback must first show, without a swap, whether it changes the rows' variables too. If it
             # reset a swapped total, the earlier rows would be counted twice.
-            functions = set(map(_identify_function, callbacks))
-            needs_trial = bool(self._set_by_rows) and not functions <= self._seen_callbacks
-            self._seen_callbacks |= functions
+            functions = tuple(map(_identify_function, callbacks))  # one decorator may wrap several of them
+            needs_trial = bool(self._set_by_rows) and functions not in self._seen_callbacks
+            self._seen_callbacks.add(functions)
             self.must_end_batch = needs_trial or self._rows_change_a_quantity
             self._only_first_rows_have_callbacks &= self._is_first_row
         self._is_first_row = False

@@ -227,12 +227,15 @@ def test_text_that_every_tenth_row_flushes_is_sent_once(
         sent.append(pending.get())
         pending.set("")
 
+    def run_after_commit(callback):
+        transaction.on_commit(lambda: callback())  # as with a decorator, all callbacks have the same code
+
     def add_text(row):
         pending.set(pending.get() + ("x" if row % 10 else added_by_tenth_rows))
         if has_other_callbacks:
-            transaction.on_commit(bool)
+            run_after_commit(bool)
         if row % 10 == 0:
-            transaction.on_commit(flush)
+            run_after_commit(flush)
 
     run_loop(plain_workflow, add_text)
 
