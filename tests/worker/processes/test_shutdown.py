@@ -79,7 +79,10 @@ def test_signals_to_the_process_group_cause_no_job_failures(tmp_path, form, stop
         assert wait_for_exit_code(process) == 0
         assert not process.lines_with("action=child_died") + process.lines_with("action=child_not_started")
 
-    assert attempt_history(job) == [(1, "released")]
+    first, *later = attempt_history(job)
+    assert first == (1, "released")
+    # The other worker may claim the released job before it has heard of the stop.
+    assert later == [] or (later == [(2, "released")] and "--processes" in form)
     assert (reload_job(job).failures, reload_job(held.job).failures) == (0, 0)
     assert reload_job(held.job).job_state is not JobState.RUNNING
 
