@@ -206,9 +206,14 @@ def wait_until_settled(sandbox: Sandbox, cursor: Any) -> int:
 
 def wait_until_logged(sandbox: Sandbox, running: Workers, jobs: int) -> int:
     """Wait until the log, which may lag, has a line for every job. Return the time in nanoseconds."""
-    if not wait_for(
-        lambda: sandbox.read_log().count("action=attempt_ended") >= jobs, SETTLE_TIMEOUT, running
-    ):
+
+    def is_complete() -> bool:
+        log = sandbox.read_log()
+        if "action=notify_behind" in log:
+            raise RuntimeError("A round was left out, because the worker outran its log and dropped lines.")
+        return log.count("action=attempt_ended") >= jobs
+
+    if not wait_for(is_complete, SETTLE_TIMEOUT, running):
         raise TimeoutError(f"The log did not tell of each job within {SETTLE_TIMEOUT} s.")
     return time.monotonic_ns()
 
