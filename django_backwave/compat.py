@@ -22,7 +22,6 @@ if TYPE_CHECKING or django.VERSION >= (6, 0):
         task_backends,
     )
     from django.tasks.backends.base import BaseTaskBackend
-    from django.tasks.backends.immediate import ImmediateBackend
     from django.tasks.base import DEFAULT_TASK_PRIORITY, TASK_MAX_PRIORITY, TASK_MIN_PRIORITY, TaskError
     from django.tasks.exceptions import (
         InvalidTask,
@@ -69,7 +68,6 @@ else:
         ) from error
     import django_tasks.checks  # noqa: F401 - registers its checks, so INSTALLED_APPS needn't list it
     from django_tasks.backends.base import BaseTaskBackend
-    from django_tasks.backends.immediate import ImmediateBackend
     from django_tasks.base import DEFAULT_TASK_PRIORITY, TASK_MAX_PRIORITY, TASK_MIN_PRIORITY, Task, TaskError
     from django_tasks.exceptions import InvalidTaskBackendError as InvalidTaskBackend
     from django_tasks.exceptions import InvalidTaskError as InvalidTask
@@ -109,7 +107,6 @@ __all__ = [
     "AnyResult",
     "AnyTask",
     "BaseTaskBackend",
-    "ImmediateBackend",
     "InvalidTask",
     "InvalidTaskBackend",
     "Task",

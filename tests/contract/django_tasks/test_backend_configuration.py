@@ -108,7 +108,7 @@ def test_several_aliases_have_queues_of_their_own_and_share_the_tables(settings,
 def test_worker_signals_report_the_backend_alias_that_has_the_queue(
     settings, db, received_signals, monkeypatch
 ):
-    """Monitors keep a task under alias and id. The row does not say through which alias it came."""
+    """Monitors keep a task under alias and id."""
     settings.TASKS = {
         "default": {"BACKEND": BACKWAVE_BACKEND},
         "mail": {"BACKEND": BACKWAVE_BACKEND, "QUEUES": ["mail"]},

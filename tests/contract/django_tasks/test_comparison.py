@@ -4,7 +4,7 @@ import asyncio
 import sys
 from collections import OrderedDict, namedtuple
 from collections.abc import Callable
-from datetime import date, timedelta
+from datetime import date
 from decimal import Decimal
 from enum import IntEnum, StrEnum
 from functools import wraps
@@ -12,12 +12,11 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 import pytest
-from django.utils import timezone
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy
 
-from django_backwave.compat import TASKS_PACKAGE, InvalidTask, task, task_backends
-from django_backwave.testing import run_jobs, virtual_clock
+from django_backwave.compat import TASKS_PACKAGE, InvalidTask, task
+from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import DOCS
 
 pytestmark = pytest.mark.extra_on("postgres", "mysql")
@@ -158,9 +157,7 @@ CASES = {
     "priority too high": Case(add, (1,), using={"priority": 101}),
     "unknown queue": Case(add, (1,), using={"queue_name": "nowhere"}),
     "task of a second alias": Case(add, (1,), decorator={"backend": "second"}),
-    "sent to a second alias": Case(
-        add, (1,), using={"backend": "second"}, difference="`result.backend` doesn't keep a second alias"
-    ),
+    "sent to a second alias": Case(add, (1,), using={"backend": "second"}),
 }
 
 
@@ -224,14 +221,3 @@ def test_failed_task_is_ready_again_as_the_manual_says(observe):
 
     assert statuses == ["READY", "FAILED"]
     assert "is retried, and has the status `READY` meanwhile" in LISTED_DIFFERENCES
-
-
-def test_run_after_is_gone_once_the_task_has_started_as_the_manual_says(backwave_backend):
-    with virtual_clock():
-        due = timezone.now() + timedelta(hours=1)
-        result_id = task(add).using(run_after=due).enqueue(1).id
-        assert task_backends["default"].get_result(result_id).task.run_after == due
-        [run] = run_jobs(until=timedelta(hours=2))
-
-    assert run.result.task.run_after is None
-    assert "`task.run_after` is `None` once the task has started" in LISTED_DIFFERENCES

@@ -1,8 +1,6 @@
-"""With `inline_signals`, `run_jobs()` orders a task and its receivers as Django's own backend does."""
+"""`run_jobs()` orders a task and its receivers as Django's own backend does."""
 
 import contextvars
-import logging
-from functools import partial
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -51,7 +49,7 @@ def tenants_after_reset(db):
 @pytest.mark.parametrize("function", [read_tenant, read_tenant_async])
 @pytest.mark.parametrize("backend_path", [IMMEDIATE, OURS])
 def test_task_sees_what_a_receiver_has_set(settings, tenants_after_reset, backend_path, function):
-    settings.TASKS = {"default": {"BACKEND": backend_path, "OPTIONS": {"inline_signals": True}}}
+    settings.TASKS = {"default": {"BACKEND": backend_path}}
 
     result = task(function).enqueue()
     if backend_path == OURS:
@@ -71,7 +69,7 @@ async def switch_language_async():
 @pytest.mark.parametrize("function", [switch_language, switch_language_async])
 @pytest.mark.parametrize("is_async_receiver", [False, True])
 def test_receiver_of_task_finished_sees_the_tasks_language(settings, db, function, is_async_receiver):
-    settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": {"inline_signals": True}}}
+    settings.TASKS = {"default": {"BACKEND": OURS}}
     languages = []
 
     def note_language(**_):
@@ -90,8 +88,8 @@ def test_receiver_of_task_finished_sees_the_tasks_language(settings, db, functio
     assert languages == ["fr"]
 
 
-@pytest.mark.parametrize(("decorator", "options"), [(task, {}), (job, {"inline_signals": True})])
-def test_job_and_task_without_the_option_see_nothing(settings, tenants_after_reset, decorator, options):
+@pytest.mark.parametrize(("decorator", "options"), [(task, {"inline_signals": False}), (job, {})])
+def test_job_and_task_with_the_option_off_see_nothing(settings, tenants_after_reset, decorator, options):
     settings.TASKS = {"default": {"BACKEND": OURS, "OPTIONS": options}}
     decorator(read_tenant).enqueue()
 
@@ -99,35 +97,9 @@ def test_job_and_task_without_the_option_see_nothing(settings, tenants_after_res
 
 
 def test_option_applies_only_to_its_own_backend_and_to_no_builtin_job(settings, tenants_after_reset):
-    inline = {"BACKEND": OURS, "OPTIONS": {"inline_signals": True}}
-    settings.TASKS = {"default": inline, "other": {"BACKEND": OURS}}
+    other = {"BACKEND": OURS, "OPTIONS": {"inline_signals": False}}
+    settings.TASKS = {"default": {"BACKEND": OURS}, "other": other}
 
     tasks = [task(read_tenant), task(backend="other")(read_tenant_async), outbox.deliver]
 
     assert [inline_signals.applies_to(each) for each in tasks] == [True, False, False]
-
-
-class Monitor:
-    def __call__(self, **_): ...
-
-    def record(self, **_): ...
-
-
-def test_start_line_names_each_kind_of_receiver_but_only_if_there_is_a_task(backwave_backend, caplog):
-    caplog.set_level(logging.INFO, "django_backwave")
-    monitor = Monitor()
-    receivers = [monitor, monitor.record, partial(Monitor.record, monitor)]
-    inline_signals.log_receivers_if_unset([task(read_tenant)])
-    for each in receivers:
-        task_started.connect(each)
-    try:
-        inline_signals.log_receivers_if_unset([job(read_tenant_async)])
-        assert caplog.messages == []
-        inline_signals.log_receivers_if_unset([task(read_tenant)])
-    finally:
-        for each in receivers:
-            task_started.disconnect(each)
-
-    [line] = caplog.messages
-    name = f"{__name__}.Monitor"
-    assert f"receivers={name},{name}.record,{name}.record: " in line
