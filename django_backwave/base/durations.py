@@ -3,6 +3,7 @@
 from datetime import datetime, timedelta
 
 from django.utils.translation import gettext as _
+from django.utils.translation import gettext_noop
 
 from django_backwave.base.timestamps import to_utc
 
@@ -37,11 +38,11 @@ def _format_whole_seconds(seconds: int) -> str:
     hours, rest_of_hour = divmod(rest.seconds, 3600)
     minutes, last = divmod(rest_of_hour, 60)
     parts = (
-        (days, _("%(count)d d")),
-        (hours, _("%(count)d h")),
-        (minutes, _("%(count)d min")),
-        (last, _("%(count)d s")),
+        (days, gettext_noop("%(count)d d")),
+        (hours, gettext_noop("%(count)d h")),
+        (minutes, gettext_noop("%(count)d min")),
+        (last, gettext_noop("%(count)d s")),
     )
     first = next((i for i, (count, text) in enumerate(parts) if count), len(parts) - 1)
-    shown = " ".join(text % {"count": count} for count, text in parts[first : first + 2] if count)
+    shown = " ".join(_(text) % {"count": count} for count, text in parts[first : first + 2] if count)
     return shown or _("%(count)d s") % {"count": 0}

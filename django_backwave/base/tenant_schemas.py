@@ -7,6 +7,7 @@ schemas must be carried along wherever a job's code changes its thread. Nothing 
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from django.conf import settings
 from django.db import connections
 
 from django_backwave.core.frozen_errors import frozen_safe_contextmanager
@@ -18,7 +19,21 @@ type Schemas = dict[str, Any]
 def read() -> Schemas:
     """Return the schemas of this thread's connections. The dict is empty without django-tenants."""
     known: Any = connections.all(initialized_only=True)
-    return {each.alias: each.tenant for each in known if hasattr(each, "set_schema_to_public")}
+    return {each.alias: each.tenant for each in known if has_schemas(each)}
+
+
+def has_schemas(connection: Any) -> bool:
+    """Whether this connection has the database engine of django-tenants."""
+    return hasattr(connection, "set_schema_to_public")
+
+
+def has_unsent_switch_to_public(connection: Any) -> bool:
+    """Whether the connection is in the public schema, but the server still has an earlier search path.
+
+    django-tenants sends the path with the next cursor after a switch.
+    """
+    is_unsent = getattr(connection, "search_path_set_schemas", ()) is None
+    return is_unsent and connection.schema_name == getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
 
 
 def switch_to(schemas: Schemas) -> None:

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.client import name_checks
 from django_backwave.client.options import check_options
-from django_backwave.client.payload import short_repr
 from django_backwave.compat import (
     DEFAULT_TASK_PRIORITY,
     DEFAULT_TASK_QUEUE_NAME,
@@ -46,7 +46,7 @@ def check_backend_options(alias: str, options: Any) -> dict[str, Any]:
         _check_option_names(options, (*PER_BACKEND_OPTIONS, "tasks", "inline_signals"), where)
         defaults = check_options(options, where)
         _check_task_entries(defaults.pop("tasks", {}), f"{where}['tasks']")
-        if not isinstance(inline_signals := defaults.pop("inline_signals", False), bool):
+        if not isinstance(inline_signals := defaults.pop("inline_signals", True), bool):
             raise InvalidJob(
                 f"inline_signals of {where} must be True or False, got {short_repr(inline_signals)}."
             )

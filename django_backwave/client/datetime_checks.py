@@ -6,10 +6,8 @@ from typing import Any
 from django.conf import settings
 from django.utils import timezone
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.base.timestamps import to_utc
-from django_backwave.client.payload import (
-    short_repr,
-)
 from django_backwave.core.bounds import (
     MAX_SECONDS,
 )

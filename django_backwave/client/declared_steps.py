@@ -3,8 +3,8 @@
 from datetime import timedelta
 from typing import Any, Self
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.client.name_checks import check_declared_step_name
-from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import MAX_FAILURES, MAX_SECONDS, MIN_SECONDS
 from django_backwave.core.policy import seconds_in_range
 from django_backwave.core.real_numbers import to_plain_number

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.base.timestamps import to_project_datetime
-from django_backwave.client import datetime_checks, payload
+from django_backwave.client import datetime_checks
 from django_backwave.core.bounds import MAX_SECONDS
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
@@ -21,11 +22,11 @@ def check_delay(task: BackWaveTask, delay: timedelta) -> timedelta | None:
     what = f"run_after of {task.module_path}"
     if task.json_only:
         raise InvalidJob(
-            f"{what} must be a datetime, got {payload.short_repr(delay)}, because Django's @task takes no "
+            f"{what} must be a datetime, got {short_repr(delay)}, because Django's @task takes no "
             "other. Add the timedelta to django.utils.timezone.now(), or define the function with @job."
         )
     if delay.total_seconds() > MAX_SECONDS:
-        raise InvalidJob(f"{what} must be at most {MAX_SECONDS:,} seconds, got {payload.short_repr(delay)}.")
+        raise InvalidJob(f"{what} must be at most {MAX_SECONDS:,} seconds, got {short_repr(delay)}.")
     return delay if delay > timedelta() else None
 
 

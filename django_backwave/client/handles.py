@@ -10,11 +10,11 @@ from uuid import UUID
 
 from django.core.signing import BadSignature, Signer
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.client import placement
 from django_backwave.client.backend_lookup import backend_for
 from django_backwave.client.discovery import task_for_name
 from django_backwave.client.keys import check_schema_accepted_by_name
-from django_backwave.client.payload import short_repr
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import InvalidHandle, SchemaMismatch
 
@@ -38,7 +38,7 @@ _FIELD_TYPES: dict[str, Any] = {
 
 
 def restore_pickled_state(self: Any, state: list[Any]) -> None:
-    """Unpickle a result or a handle. Trailing fields that an older release's pickle lacks are set to None."""
+    """Unpickle a result or a handle. Trailing fields that a stored pickle lacks are set to None."""
     for each, value in zip(fields(self), chain(state, repeat(None)), strict=False):
         object.__setattr__(self, each.name, value)
 
@@ -158,6 +158,7 @@ class JobHandle:
             JobPruned: The job was deleted or rolled back.
             SchemaMismatch: The job's schema is not accepted, as in ``get_result``.
             WaitTimeout: The job is still unfinished after ``timeout``.
+            Stopped: The calling handler's own job was cancelled, or has timed out.
         """
         from django_backwave.client import waits
 

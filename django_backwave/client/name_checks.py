@@ -2,7 +2,8 @@
 
 from typing import Any
 
-from django_backwave.client.payload import UnstorableText, check_storable_string, logger, short_repr
+from django_backwave.base.reprs import short_repr
+from django_backwave.client.arguments.payload import UnstorableText, check_storable_string
 from django_backwave.core.bounds import (
     KEY_LENGTH,
     MARK_LENGTH,
@@ -12,9 +13,8 @@ from django_backwave.core.bounds import (
     SCHEMA_LENGTH,
 )
 from django_backwave.core.steps import STEP_LENGTH
-from django_backwave.core.text.user_input import as_plain_string, is_simple_queue_name
+from django_backwave.core.text.user_input import as_plain_string
 from django_backwave.exceptions import InvalidJob, InvalidStep
-from django_backwave.logs import warn_once
 
 
 def check_job_name(name: Any, where: str) -> str:
@@ -83,20 +83,6 @@ def check_schema(name: Any, what: str) -> str:
 def check_queue(name: Any, where: str) -> str:
     """Validate and return a queue name. Raises InvalidJob."""
     return check_short_string(name, f"The queue name of {where}", QUEUE_LENGTH, "Choose another queue_name.")
-
-
-def check_queue_and_warn(name: Any, where: str) -> str:
-    """Validate and return a queue name. Warn if a worker's ``--queue`` option would split or trim it."""
-    queue = check_queue(name, where)
-    if not is_simple_queue_name(queue):
-        warn_once(
-            logger,
-            "action=awkward_queue queue=%s: the name has a comma, a line break or outer spaces. It works, "
-            "but --queue also splits it at commas and trims it, and so may serve other queues. Choose a name "
-            "without them",
-            queue,
-        )
-    return queue
 
 
 def check_short_string(value: Any, what: str, longest: int, remedy: str) -> str:

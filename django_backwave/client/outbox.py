@@ -22,6 +22,7 @@ from django_backwave.client.prepared import PreparedEnqueue, to_prepared_enqueue
 from django_backwave.client.receipts import EnqueueTracker
 from django_backwave.compat import AnyTask
 from django_backwave.conf import all_job_databases, usual_database
+from django_backwave.core import task_header
 from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_seconds
 from django_backwave.core.keys import OnConflict, OutboxCall
 from django_backwave.core.latches import Parent, ParentInShard
@@ -109,7 +110,8 @@ def _build_delivery(
     # Make a relative expiry absolute now. Otherwise it would count from the delivery, not from the enqueue.
     job = job._replace(expires=job.expires_at(at))
     prepared = PreparedEnqueue(job=job, backend=backend, until=at + DELIVERABLE_FOR, database=to)
-    return new_job(deliver, prepared.dumps(), id=job.id, headers=job.headers, after=after)
+    headers = task_header.remove_from_headers(job.headers)
+    return new_job(deliver, prepared.dumps(), id=job.id, headers=headers, after=after)
 
 
 @builtin_job(DELIVER, OUTBOX, give_up_on=(InvalidJob, KeyConflict, OperationMismatch))
@@ -148,7 +150,7 @@ def _snooze_until_parents_delivered(prepared: PreparedEnqueue, using: str) -> No
     """Raise Snooze while any of the job's parents has not yet been delivered from the outbox.
 
     Normally a delivery doesn't start before its parents' deliveries, because it was enqueued with ``after``.
-    That link is missing if release 0.2.0 wrote the delivery, or if the parent's delivery was not yet visible.
+    A stored delivery may lack that link, for example if the parent's delivery was not yet visible.
     """
     outstanding = outbox.outstanding_deliveries([each.id for each in prepared.job.after], using=using)
     if not outstanding or clock.read(using) > prepared.until:

@@ -12,9 +12,9 @@ from asgiref.sync import sync_to_async
 
 from django_backwave import conf
 from django_backwave.base.ids import timestamp_of_id
+from django_backwave.base.reprs import short_repr
 from django_backwave.base.timestamps import to_project_datetime
 from django_backwave.client.backend_lookup import backend_by_alias
-from django_backwave.client.payload import short_repr
 from django_backwave.client.receipts import enqueue_in_thread
 from django_backwave.core.keys import Intent
 from django_backwave.core.operation import DEFAULT_DEADLINE_SECONDS, REMEMBER_SECONDS, Resolution
@@ -180,7 +180,7 @@ def _key_options_outside_digest(intent: Intent) -> dict[str, Any]:
     """Return the unique key's options that ``dumps`` stores beside the job, and not inside it.
 
     Inside the job, they would change its digest. The strings that applications have stored would then no
-    longer load, and older releases, which don't know these options, would refuse the new strings.
+    longer load.
     """
     extras = {
         "owner": intent.owner,

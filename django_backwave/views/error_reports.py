@@ -10,7 +10,7 @@ from collections.abc import Hashable
 
 from django.http import HttpRequest
 
-from django_backwave.alerts.suppress_error_mails import suppress_mail
+from django_backwave.base.error_mails import suppress_mail
 from django_backwave.store.database import clock
 
 #: A check that keeps failing is reported again after this long.

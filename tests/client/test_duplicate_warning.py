@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 from django.contrib.auth.models import User
-from django.db import connections, transaction
+from django.db import transaction
 
 from django_backwave import GiveUp, PreparedEnqueue, enqueue_many, job, operations, why
 from django_backwave.core.actions import RequeueResult
@@ -255,18 +255,3 @@ def test_explicitly_cancelled_child_stays_cancelled_when_its_parent_is_requeued(
     dead.requeue()
 
     assert Job.objects.get(pk=child.id).job_state is JobState.CANCELLED
-
-
-def schema_header(task):
-    return {"schema": connections["default"].schema_name}
-
-
-def test_a_key_that_two_tenants_share_is_warned_of(settings, monkeypatch):
-    """django-tenants keeps the schema on the connection."""
-    settings.BACKWAVE = {"ON_ENQUEUE": [f"{__name__}.schema_header"]}
-    monkeypatch.setattr(connections["default"], "schema_name", "acme", raising=False)
-    assert sync.enqueue(1).id == sync.enqueue(1).id
-
-    connections["default"].schema_name = "globex"
-    with pytest.warns(LikelyMistake, match="another tenant than 'globex'"):
-        sync.enqueue(1)

@@ -1,4 +1,4 @@
-"""A row's database tells keys apart only if it is a shard, and the keys of 0.4.0 stay in force."""
+"""A row's database tells keys apart only if it is a shard, and stored longer keys stay in force."""
 
 from datetime import timedelta
 
@@ -6,6 +6,7 @@ import pytest
 from django.db import connections
 
 from django_backwave import enqueue_many, job, send_event
+from django_backwave.exceptions import DuplicateKey
 from django_backwave.models import Event, Job, Key
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
@@ -46,7 +47,7 @@ def company():
 
 
 def enqueue_as_0_4_0(task, row, key):
-    """Enqueue under the longer key that 0.4.0 gave a row whose database differed from the first job's."""
+    """Enqueue under the longer key that a row may have whose database differs from the first job's."""
     Key.objects.filter(key="bill:1").update(forget_at=None)
     return task.using(key=key).enqueue(row)
 
@@ -58,13 +59,20 @@ def send_event_and_get_job_id(row):
     return found
 
 
-@pytest.mark.parametrize("is_declared", [True, False])
 @pytest.mark.parametrize("step", [1, -1], ids=["the view first", "the sweep first"])
-def test_instances_from_replica_and_primary_share_one_job(
-    order, order_in_other_database, request, is_declared, step
-):
-    if is_declared:
-        request.getfixturevalue("replica")
+def test_instance_from_an_undeclared_replica_is_refused_with_the_job(order, order_in_other_database, step):
+    first, second = (order, order_in_other_database)[::step]
+    billed = bill.enqueue(first)
+
+    with pytest.raises(DuplicateKey, match="MIRROR") as refusal:
+        bill.enqueue(second)
+
+    assert refusal.value.result.id == send_event_and_get_job_id(second) == billed.id
+    assert Job.objects.count() == 1
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["the view first", "the sweep first"])
+def test_instances_from_replica_and_primary_share_one_job(order, order_in_other_database, replica, step):
     first, second = (order, order_in_other_database)[::step]
 
     billed = bill.enqueue(first)

@@ -3,15 +3,20 @@
 import json
 from contextlib import contextmanager
 from contextvars import ContextVar
+from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, connections
 
-from django_backwave import PreparedEnqueue, enqueue_many, job, send_event
+from django_backwave import PreparedEnqueue, enqueue_many, job, schedules, send_event
 from django_backwave.client.arguments.model_references import ModelReference
+from django_backwave.exceptions import DuplicateKey
+from django_backwave.features.schedules import scheduler
 from django_backwave.models import Event, Job, Key
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
+from tests.features.schedules.support import start_scheduler
 
 pytestmark = [
     pytest.mark.django_db(databases="__all__"),
@@ -24,6 +29,10 @@ tenant = ContextVar("tenant", default=None)
 
 @job(key="bill:{order}")
 def bill(order): ...
+
+
+@job(key="remind:{order}", unique_for="unfinished")
+def remind(order): ...
 
 
 @job(key="fulfil:{order}", takes_context=True, steps=["paid"])
@@ -82,17 +91,20 @@ def enqueue_as_tenant(alias, *, read_from=None, task=bill):
 
 
 def store_key_owner_in_0_5_0_format(alias, **columns):
-    """Give the plain key the owner that 0.4.0 and 0.5.0 stored, which says nothing of routers."""
+    """Give the plain key a stored owner that says nothing of routers."""
     Key.objects.filter(key="bill:1").update(owner=f"app.Entry@{alias}".removesuffix("@default"), **columns)
 
 
-def shared_key_warnings(caplog):
-    return [message for message in caplog.messages if "kind=shared_key" in message]
+def id_of_refusing_job(alias, **options):
+    """Enqueue a row that may or may not be the key's, and return the id of the job that the error has."""
+    with pytest.raises(DuplicateKey, match=r"MIRROR.*put the alias into the key") as refusal:
+        enqueue_as_tenant(alias, **options)
+    return refusal.value.result.id
 
 
 class TestTenants:
     @pytest.mark.parametrize("step", [1, -1])
-    def test_same_primary_key_creates_one_job_per_tenant_database(self, step, caplog):
+    def test_same_primary_key_creates_one_job_per_tenant_database(self, step):
         tenants = ["default", "acme", "globex"][::step]
 
         first, repeats = ([enqueue_as_tenant(alias) for alias in tenants] for _ in range(2))
@@ -100,7 +112,6 @@ class TestTenants:
         assert [each.created for each in first] == [True] * 3
         assert [each.id for each in repeats] == [each.id for each in first]
         assert (first[0].key, first[1].key) == ("bill:1", "bill:1|app.Entry@acme")
-        assert shared_key_warnings(caplog) == []
 
     @pytest.mark.parametrize("step", [1, -1])
     def test_default_database_gets_its_own_job_when_the_router_returns_none(self, step):
@@ -138,21 +149,27 @@ class TestTenants:
         assert Job.objects.count() == 2
 
     @pytest.mark.parametrize("outside", [None, "default"], ids=["no answer", "a fallback"])
-    @pytest.mark.parametrize("first_inside", [True, False])
-    def test_enqueues_inside_and_outside_the_tenants_request_are_deduplicated(self, outside, first_inside):
-        calls = ["acme", outside] if first_inside else [outside, "acme"]
-        acme = {enqueue_as_tenant(alias, read_from="acme").id for alias in calls}
-        globex = {enqueue_as_tenant(alias, read_from="globex").id for alias in ("globex", outside)}
+    def test_a_key_made_inside_the_tenants_request_is_found_outside_it(self, outside):
+        for alias in ("acme", "globex"):
+            billed = enqueue_as_tenant(alias)
 
-        assert (len(acme), len(globex)) == (1, 1)
-        assert Job.objects.count() == (2 if first_inside else 1), "a key from outside may be a replica's"
+            assert billed.created
+            assert enqueue_as_tenant(outside, read_from=alias).id == billed.id
+
+    @pytest.mark.parametrize("outside", [None, "default"], ids=["no answer", "a fallback"])
+    def test_a_key_made_outside_the_request_refuses_another_tenants_row(self, outside):
+        billed = enqueue_as_tenant(outside, read_from="acme")
+
+        assert enqueue_as_tenant("acme").id == billed.id
+        assert id_of_refusing_job("globex") == billed.id
+        assert Job.objects.count() == 1
 
     def test_a_job_made_outside_the_request_under_another_tenants_key_prevents_a_repeat(self):
         one_at_a_time = bill.using(unique_for="unfinished")
         enqueue_as_tenant("acme", task=one_at_a_time).cancel()
         waiting = enqueue_as_tenant(None, read_from="globex", task=one_at_a_time)
 
-        assert enqueue_as_tenant("globex", task=one_at_a_time).id == waiting.id
+        assert id_of_refusing_job("globex", task=one_at_a_time) == waiting.id
 
         waiting.cancel()
         assert [enqueue_as_tenant(alias, task=one_at_a_time).created for alias in ("acme", "globex")] == [
@@ -203,9 +220,7 @@ class TestTenants:
 class TestReplicas:
     @pytest.mark.parametrize("router", [ByTenantWithReplicas, WritesByTenant])
     @pytest.mark.parametrize("suffixes", [("", "_replica"), ("_replica", "")])
-    def test_replica_instance_shares_the_key_of_its_db_for_write_database(
-        self, settings, caplog, router, suffixes
-    ):
+    def test_replica_instance_shares_the_key_of_its_db_for_write_database(self, settings, router, suffixes):
         settings.DATABASE_ROUTERS = [router()]
 
         for alias in ("acme", "globex", "default"):
@@ -213,7 +228,6 @@ class TestReplicas:
                 True,
                 False,
             ]
-        assert shared_key_warnings(caplog) == []
 
     def test_keyed_enqueue_works_when_db_for_read_raises(self, settings):
         class FindsItsReplicaDown(WritesByTenant):
@@ -228,55 +242,87 @@ class TestReplicas:
             True,
             False,
         ]
-        assert not enqueue_as_tenant("acme", read_from="acme_replica").created
+        assert id_of_refusing_job("acme", read_from="acme_replica")
 
-    def test_replica_instance_shares_the_key_of_its_test_mirror_database(self, caplog):
+    def test_replica_instance_shares_the_key_of_its_test_mirror_database(self):
         connections.settings["acme_replica"]["TEST"]["MIRROR"] = "acme"
         billed = enqueue_as_tenant("acme")
 
         assert {enqueue_as_tenant(alias, read_from="acme_replica").id for alias in ("acme", None)} == {
             billed.id
         }
-        assert shared_key_warnings(caplog) == []
 
     @pytest.mark.parametrize("routers", [[], [ByTenant()]], ids=["no router", "a silent router"])
-    def test_duplicate_from_another_unrouted_database_is_dropped_and_logged_once(
-        self, settings, caplog, routers
-    ):
+    def test_row_from_another_unrouted_database_is_refused_each_time(self, settings, routers):
         settings.DATABASE_ROUTERS = routers
         billed = enqueue_as_tenant(None, read_from="acme")
-        enqueue_as_tenant(None, read_from="acme")
-        assert shared_key_warnings(caplog) == []
+        assert enqueue_as_tenant(None, read_from="acme").id == billed.id
 
-        found = [enqueue_as_tenant(None, read_from=alias).id for alias in ("globex", "globex", "default")]
+        found = [id_of_refusing_job(None, read_from=alias) for alias in ("globex", "globex", "default")]
 
-        [line] = shared_key_warnings(caplog)
         assert found == [billed.id] * 3
-        assert all(text in line for text in ("dropped", billed.id, "'acme'", "'globex'", "MIRROR"))
+
+    def test_row_from_another_unrouted_database_replaces_nothing(self):
+        replacing = bill.using(on_conflict="replace")
+        enqueue_as_tenant(None, read_from="acme", task=replacing)
+        payload = Job.objects.get().payload
+
+        with pytest.raises(DuplicateKey, match="row in the database 'acme', but this row is from 'globex'"):
+            enqueue_as_tenant(None, read_from="globex", task=replacing)
+
+        assert Job.objects.get().payload == payload
+
+    def test_batch_with_rows_from_two_unrouted_databases_is_refused_whole(self):
+        calls = [((instance_in_database(alias),), {}) for alias in ("acme", "globex")]
+
+        with pytest.raises(DuplicateKey, match="of call 0 was made for a row in the database 'acme'"):
+            enqueue_many(bill, calls)
+
+        assert not Job.objects.exists()
+
+    def test_schedule_for_a_row_from_another_unrouted_database_logs_an_error(self, clock, caplog):
+        billed = enqueue_as_tenant(None, read_from="acme", task=remind)
+        schedules.put("remind", remind, timedelta(hours=1), args=[instance_in_database("globex")])
+        poller = start_scheduler()
+        clock.advance(timedelta(hours=1))
+
+        scheduler._log_and_signal_occurrences(poller.poll().occurrences, Mock())
+
+        [record] = [each for each in caplog.records if "action=schedule_skipped" in each.message]
+        assert record.levelname == "ERROR"
+        assert f"job={billed.id}: its key was made for a row in the database 'acme'" in record.message
+
+    def test_refused_row_gets_a_job_with_the_alias_in_its_key(self):
+        enqueue_as_tenant(None, read_from="acme")
+
+        assert enqueue_as_tenant(None, read_from="globex", task=bill.using(key="bill:globex:1")).created
 
 
 class TestStoredKeys:
-    def test_key_stored_by_0_5_0_still_deduplicates_across_tenants(self, caplog):
+    def test_key_stored_without_routers_refuses_another_tenants_row(self):
         """Nothing stored says whether that database was a replica."""
         billed = enqueue_as_tenant("acme")
         store_key_owner_in_0_5_0_format("acme")
 
-        assert [enqueue_as_tenant(alias).id for alias in ("acme", "globex")] == [billed.id] * 2
-        assert len(shared_key_warnings(caplog)) == 1
+        assert enqueue_as_tenant("acme").id == billed.id
+        assert id_of_refusing_job("globex") == billed.id
 
-    def test_a_replicas_key_holds_while_the_router_pins_reads_to_the_primary(self):
+    def test_key_made_while_reads_are_pinned_is_shared_once_the_replica_is_declared(self):
         billed = enqueue_as_tenant("acme", read_from="acme_replica")
+        assert id_of_refusing_job("acme") == billed.id
+
+        connections.settings["acme_replica"]["TEST"]["MIRROR"] = "acme"
 
         assert enqueue_as_tenant("acme").id == billed.id
 
-    def test_database_suffixed_key_from_0_4_0_still_deduplicates(self):
+    def test_stored_database_suffixed_key_still_deduplicates(self):
         enqueue_as_tenant("acme")
         store_key_owner_in_0_5_0_format("acme", generation=2)
         billed = enqueue_as_tenant("globex", task=bill.using(key="bill:1|app.Entry@globex"))
 
         assert enqueue_as_tenant("globex").id == billed.id
 
-    def test_model_suffixed_key_from_0_5_0_still_deduplicates(self):
+    def test_stored_model_suffixed_key_still_deduplicates(self):
         bill.enqueue(instance_in_database("default", Account))
         billed = enqueue_as_tenant("acme", task=bill.using(key="bill:1|app.Entry"))
 
@@ -286,21 +332,19 @@ class TestStoredKeys:
         ("router", "alias"),
         [(ByTenantWithReplicas, "acme"), (ByTenantWithoutMigrations, "acme"), (ByTenant, "default")],
     )
-    def test_legacy_key_from_a_possible_replica_still_deduplicates(self, settings, caplog, router, alias):
+    def test_legacy_key_from_a_possible_replica_makes_no_second_job(self, settings, router, alias):
         settings.DATABASE_ROUTERS = [router()]
         billed = enqueue_as_tenant(alias, read_from=f"{alias}_replica")
         store_key_owner_in_0_5_0_format(f"{alias}_replica")
 
-        assert [enqueue_as_tenant(alias, read_from=alias + each).id for each in ("_replica", "")] == [
-            billed.id
-        ] * 2
-        assert len(shared_key_warnings(caplog)) == 1
+        assert enqueue_as_tenant(alias, read_from=f"{alias}_replica").id == billed.id
+        assert id_of_refusing_job(alias) == billed.id
 
     def test_legacy_key_is_shared_by_tenants_until_its_owner_enqueues_a_new_job(self):
         one_at_a_time = bill.using(unique_for="unfinished")
         waiting = enqueue_as_tenant("acme", task=one_at_a_time)
         store_key_owner_in_0_5_0_format("acme", generation=2)
-        assert enqueue_as_tenant("globex", task=one_at_a_time).id == waiting.id
+        assert id_of_refusing_job("globex", task=one_at_a_time) == waiting.id
 
         waiting.cancel()
 

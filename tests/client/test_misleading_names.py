@@ -6,7 +6,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django_backwave import conf, enqueue_many, operations
 from django_backwave.checks import check_settings
 from django_backwave.exceptions import InvalidJob
-from django_backwave.logs import get_logger, warn_once
+from django_backwave.logs import get_logger
 from django_backwave.models import Pause
 from django_backwave.testing import run_jobs
 from tests.api.handlers import echo
@@ -16,8 +16,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
 @pytest.mark.parametrize("queue", [" mail", "mail\n", "ma\nil", "mail,default"])
-def test_queue_name_with_whitespace_or_a_comma_works_and_warns_once(queue, caplog):
-    warn_once.cache_clear()
+def test_queue_name_with_whitespace_or_a_comma_works_without_a_warning(queue, caplog):
     task = echo.using(queue_name=queue)
 
     task.enqueue(1)
@@ -25,7 +24,7 @@ def test_queue_name_with_whitespace_or_a_comma_works_and_warns_once(queue, caplo
     enqueue_many(task, [((3,), {})])
     operations.change([echo.enqueue(4).id], queue=queue)
 
-    assert caplog.text.count("action=awkward_queue") == 1
+    assert caplog.messages == []
     assert [run.outcome for run in run_jobs(queue=queue)] == ["succeeded"] * 4
 
 

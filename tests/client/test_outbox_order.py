@@ -219,7 +219,7 @@ def test_of_overlapping_transactions_the_last_to_commit_wins():
     assert run_and_get_outputs() == commits[-1:]
 
 
-def test_serialized_intent_omits_ordering_fields_for_older_workers():
+def test_serialized_intent_omits_ordering_fields():
     intent = Intent("k", OnConflict.RETURN, Window.PENDING, frozenset("n"))
     [text] = outbox_rows(price.enqueue(1)).get().payload["args"]
 
@@ -317,7 +317,7 @@ def test_fan_in_delivery_waits_only_for_undelivered_parents():
     assert (Latch.objects.using("other").count(), run_and_get_outputs()[-1]) == (42, "sum")
 
 
-def test_chain_written_by_0_2_0_waits_for_a_failed_delivery(clock):
+def test_chain_stored_without_links_waits_for_a_failed_delivery(clock):
     with emulate_0_2_0_outbox():
         first, _ = enqueue_chain(2, if_failed="run_anyway")
     fail_first_delivery()
@@ -329,7 +329,7 @@ def test_chain_written_by_0_2_0_waits_for_a_failed_delivery(clock):
 
 
 @pytest.mark.parametrize(("cancel", "words"), [(True, "was cancelled"), (False, "was not delivered by")])
-def test_child_written_by_0_2_0_gives_up_if_its_parent_is_cancelled_or_overdue(clock, cancel, words):
+def test_child_stored_without_a_link_gives_up_if_its_parent_is_cancelled_or_overdue(clock, cancel, words):
     with emulate_0_2_0_outbox():
         first, second = enqueue_chain(2)
     if cancel:

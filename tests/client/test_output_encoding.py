@@ -1,12 +1,16 @@
 """The quick encoder for usual outputs gives the same text as the general one, or leaves the value to it."""
 
+import tracemalloc
+from collections import UserList
+from decimal import Decimal
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_backwave.client import payload
+from django_backwave.client.arguments import payload
 from django_backwave.core.text.jsontext import decode_json, encode_json, escape_surrogates
-from django_backwave.exceptions import InvalidOutput
+from django_backwave.exceptions import InvalidEvent, InvalidOutput
 
 pytestmark = pytest.mark.rest
 
@@ -78,3 +82,55 @@ def test_list_that_contains_itself_many_times_is_refused():
 
     with pytest.raises(InvalidOutput, match="nested deeper"):
         payload.encode_output("shop.send", value)
+
+
+def lists_that_share_their_items(levels):
+    value = [1]
+    for _ in range(levels):
+        value = [value, value]
+    return value
+
+
+EXPANDING = {
+    "shared lists": lambda: lists_that_share_their_items(40),
+    "range": lambda: range(10**12),
+    "range without a len()": lambda: range(10**30),
+    "shared string": lambda: ["x" * 5000] * 5000,
+    "shared bytes": lambda: [b"x" * 5000] * 5000,
+    "shared key": lambda: [{"x" * 5000: 1}] * 5000,
+    "shared integer": lambda: [10**4000] * 5000,
+    "shared Decimal": lambda: [Decimal("1" * 5000)] * 5000,
+    "other sequence": lambda: UserList(["x" * 5000] * 5000),
+}
+
+
+@pytest.mark.parametrize("make", EXPANDING.values(), ids=EXPANDING)
+def test_an_output_that_expands_is_refused_within_little_memory(make, settings):
+    settings.BACKWAVE = {"MAX_OUTPUT": 10_000}
+    value = make()
+
+    tracemalloc.start()
+    try:
+        with pytest.raises(InvalidOutput, match=r"The output of shop\.send is far more than 10,000 bytes"):
+            payload.encode_output("shop.send", value)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 5_000_000
+
+
+def test_an_events_value_and_a_result_have_the_budget_too():
+    with pytest.raises(InvalidEvent, match="The event's value is far more than"):
+        payload.encode_event(range(10**12))
+    with pytest.raises(InvalidOutput, match="The result of once is far more than"):
+        payload.encode_mark_result("once", range(10**12))
+
+
+@pytest.mark.parametrize("wrap", [list, UserList])
+@pytest.mark.parametrize("item", [0, "", [], [[]], {"": 0}, 2**64, "x" * 100], ids=repr)
+def test_an_output_that_just_fits_is_within_the_budget(item, wrap, settings):
+    text = encode_json([item] * 1000)
+    settings.BACKWAVE = {"MAX_OUTPUT": len(text)}
+
+    assert payload.encode_output("shop.send", wrap([item] * 1000)) == text

@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from django_backwave.client import datetime_checks, payload
+from django_backwave.client import datetime_checks
+from django_backwave.client.arguments import payload
 from django_backwave.core.text.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
 from tests.client.arguments.support import encode_arguments

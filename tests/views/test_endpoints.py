@@ -215,15 +215,6 @@ def test_anonymous_health_check_gets_no_details_and_results_are_cached(
     assert client.get(HEALTH).text == "ok\n"
 
 
-def test_a_threshold_that_looks_like_thousands_is_logged_once(client, caplog):
-    register_live_worker()
-
-    answers = [client.get(f"{HEALTH}?max_due_age=7.200", headers=BEARER).status_code for _ in range(2)]
-
-    assert answers == [200, 200]
-    assert caplog.text.count("max_due_age: '7.200' is read with a decimal point, as 7.2 seconds") == 1
-
-
 @pytest.mark.django_db(transaction=True)
 def test_database_outage_gives_health_503_and_up_metric_0(superuser, client, monkeypatch):
     with monkeypatch.context() as patch:

@@ -17,7 +17,9 @@ def poll(client, settings, monkeypatch, mailoutbox):
     monkeypatch.setattr(error_reports, "_reported_at", {})
 
     def poll(query="", *, healthy=False):
-        monkeypatch.setattr(monitoring, "find_problems", lambda _: [] if healthy else ["No worker is alive."])
+        monkeypatch.setattr(
+            monitoring, "find_problems", lambda _, **_options: [] if healthy else ["No worker is alive."]
+        )
         response = client.get(f"/backwave/health?{query}", headers=BEARER)
         assert response.status_code == (200 if healthy else 503)
         return len(mailoutbox)

@@ -1,4 +1,5 @@
-"""Encodes and decodes job arguments that are not plain JSON, such as dates, enums and model instances.
+"""Encodes and decodes the values that jobs store.
 
-docs/handlers.md has the rules.
+``payload.py`` handles plain JSON and the limits on size. The other modules add what is not plain JSON, such
+as dates, enums, model instances and secrets. docs/handlers.md has the rules.
 """

@@ -16,8 +16,9 @@ from django.db.models import Model
 from django.db.models.base import ModelState
 
 from django_backwave import conf
+from django_backwave.base.reprs import short_repr
+from django_backwave.client.arguments.payload import to_base_type
 from django_backwave.client.arguments.scalars import codec_for_class
-from django_backwave.client.payload import short_repr, to_base_type
 from django_backwave.exceptions import RowGone
 from django_backwave.store.database.aliases import is_alias_or_replica_of
 

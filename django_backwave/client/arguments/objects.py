@@ -8,14 +8,15 @@ pydantic is recognised by its attributes, and never imported.
 import dataclasses
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
-from enum import Enum, Flag
+from enum import Enum, Flag, ReprEnum
 from functools import partial, reduce
 from operator import or_
 from typing import Any
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.client.arguments import attributes
-from django_backwave.client.payload import short_repr
 
 #: A function that returns a field's default, or None if the field is required.
 type Default = Callable[[], Any] | None
@@ -82,6 +83,24 @@ def _member_by_name[E: Enum](cls: type[E], name: str) -> E:
     if name not in cls.__members__:
         raise LookupError(f"{cls.__qualname__} has no member {short_repr(name)}")
     return cls.__members__[name]
+
+
+def enum_members_act_as_values(cls: type) -> bool:
+    """Whether an enum's members equal their values and print the same, as with ``StrEnum`` or ``Choices``."""
+    return issubclass(cls, ReprEnum) and cls.__str__ is not Enum.__str__
+
+
+def to_enum_member(classes: set[type], stored: Any) -> Any:
+    """Convert a stored value to an enum member, if exactly one of the classes has a member with that value.
+
+    Otherwise, or if the annotation allows any type, return the value unchanged.
+    """
+    found = []
+    for cls in () if classes & {object, Any} else filter(enum_members_act_as_values, classes):
+        with suppress(TypeError, ValueError):
+            found.append(cls(stored))
+    # Compare the values too, because an enum's ``_missing_`` hook may return a member with a different value.
+    return found[0] if len(found) == 1 and found[0] == stored else stored
 
 
 def field_names(cls: Any) -> list[str]:

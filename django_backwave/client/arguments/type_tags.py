@@ -1,8 +1,7 @@
 """The stored form of a call, in which a tag such as ``{"$date": "2026-03-01"}`` stands for a value.
 
 Tags are interpreted only in a payload that is marked as *typed*, by storing its ``kwargs`` as
-``["typed/1", {...}]``. Release 0.2 had no tags and never wrote that marker, so a dict in one of its rows is
-never mistaken for a tag. Its workers report a job with the marker as unroutable.
+``["typed/1", {...}]``. So a dict in a payload without that marker is never mistaken for a tag.
 """
 
 from typing import Any, NamedTuple

@@ -6,7 +6,6 @@ import json
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any
 
-from django.db import connection
 from django.utils.functional import LazyObject, Promise
 
 from django_backwave import conf, mistakes
@@ -17,8 +16,6 @@ from django_backwave.client.registry import signature_of
 from django_backwave.core import celery
 from django_backwave.core.keys import Admission, Window
 from django_backwave.core.states import GIVEN_UP
-from django_backwave.core.text.jsontext import decode_json
-from django_backwave.models import Job
 
 if TYPE_CHECKING:
     from django_backwave.client.results import JobResult
@@ -28,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def warn(task: AnyTask, job: NewJob, outcome: EnqueueResult, existing_job: JobResult) -> None:
-    """Warn if an enqueue returned a dead letter, another tenant's job, or the job that made the enqueue.
+    """Warn if an enqueue returned a dead letter, or the job that made the enqueue.
 
     Cancelled and discarded jobs cause no warning, because a person or ``discard_on`` ended them on purpose.
     """
@@ -42,8 +39,6 @@ def warn(task: AnyTask, job: NewJob, outcome: EnqueueResult, existing_job: JobRe
             "a job should just end, list its error in discard_on."
         )
         mistakes.warn("failed_key", job.name, text, about=existing_job.id)
-    elif other := _other_tenant_warning(job, existing_job):
-        mistakes.warn("shared_key", job.name, f"{prefix}, {other}", about=existing_job.id)
     elif _is_caller_with_other_arguments(task, job, outcome):
         text = (
             f"{prefix}, which made this enqueue itself, with other arguments. To work through a table, use "
@@ -108,19 +103,3 @@ def _remedy_text(task: AnyTask, unique_for: Window | float, existing_job: JobRes
             "which has new idempotency keys."
         )
     return f"To do the work, {again}."
-
-
-def _other_tenant_warning(job: NewJob, existing_job: JobResult) -> str:
-    """Return a warning if the existing job's headers name another django-tenants schema than the new job's.
-
-    Otherwise return an empty string.
-    """
-    if job.headers and (schema := getattr(connection, "schema_name", None)):
-        rows = Job.objects.using(existing_job.handle._database_alias()).filter(pk=existing_job.id)
-        existing = rows.values_list("headers", flat=True).first() or {}
-        if any(own == schema != existing.get(name, own) for name, own in decode_json(job.headers).items()):
-            return (
-                f"which is for another tenant than {schema!r}. Put the schema's name into the key, or "
-                "enqueue work that tenants share in the public schema."
-            )
-    return ""

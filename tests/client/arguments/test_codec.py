@@ -27,9 +27,9 @@ from hypothesis import strategies as st
 
 from django_backwave.client.arguments.decode import decode_call
 from django_backwave.client.arguments.encode import encode_call
+from django_backwave.client.arguments.payload import to_plain_json
 from django_backwave.client.arguments.type_tags import parse_payload
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.client.payload import to_plain_json
 from django_backwave.core.text.jsontext import encode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from tests.app.models import Entry
@@ -76,7 +76,7 @@ INSIDE = st.recursive(
 )
 VALUES = st.recursive(SIMPLE | TYPED | st.builds(Box, INSIDE), container_strategy, max_leaves=5)
 
-#: What release 0.2.0 took beside JSON's own types, with the text that it stored.
+#: What needs no type tag beside JSON's own types, with its stored text.
 RELEASED = [
     (Status.OPEN, '"open"'),
     (Level.HIGH, "3"),
@@ -113,7 +113,7 @@ def test_each_supported_type_round_trips():
     assert [repr(round_trip(value)) for value in ROUND_TRIP_VALUES] == list(map(repr, ROUND_TRIP_VALUES))
 
 
-def test_values_accepted_by_0_2_0_encode_to_the_same_json():
+def test_values_without_a_type_tag_keep_their_stored_json():
     for value, text in RELEASED:
         assert encode_call(show, [value], {"a": value}).text == f'{{"args":[{text}],"kwargs":{{"a":{text}}}}}'
 

@@ -186,7 +186,7 @@ def test_in_development_a_job_is_one_readable_line():
     [line] = [line for line in lines if good.id[-8:] in line]
     assert re.fullmatch(rf"\[[\d:]{{8}}\] {good.task.job_name} …\w+ \x1b\[32;1msucceeded after .*", line)
     ends = [re.sub(r"\x1b\[[\d;]*m|^.*…\w+ |after [^,]*", "", line) for line in lines if bad.id[-8:] in line]
-    assert ends == ["INFO info a", "WARNING library a", "failed , failures 1/1, next dead-lettered"]
+    assert ends == ["INFO info a", "WARNING library a", "failed , failures=1/1 next=dead-lettered"]
     assert sum("Traceback" in line for line in lines) == 1
     assert not any("action=" in line or "Task id=" in line for line in lines)
     assert log_messages(bad) == ["info a", "library a"]

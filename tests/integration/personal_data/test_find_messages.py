@@ -4,11 +4,13 @@ import gzip
 import json
 
 import pytest
+from django.utils import timezone
 
-from django_backwave import operations
+from django_backwave import JobState, operations
 from django_backwave.amqp import Message, on_message, publish, publish_many, receivers
 from django_backwave.client import registry
 from django_backwave.models import Job
+from django_backwave.operations import DeleteResult
 from django_backwave.store.enqueue.enqueue import insert_many
 from django_backwave.testing import run_jobs
 
@@ -45,6 +47,12 @@ RECEIVED = {
     ),
     "mislabelled": lambda address: Message(
         raw=as_json(address).encode(), content_type="text/plain", content_encoding="gzip"
+    ),
+    "no byte order": lambda address: Message(
+        raw=as_json(address, ensure_ascii=False).encode("utf-16be"), content_type="text/plain; charset=utf-16"
+    ),
+    "gzip as deflate": lambda address: Message(
+        raw=gzip.compress(as_json(address).encode()), content_encoding="deflate"
     ),
     "truncated": lambda address: Message(raw=as_json(address).encode()[:-2]),
 }
@@ -85,6 +93,30 @@ def test_sent_message_is_deleted_and_an_unsent_one_is_cancelled():
 
     assert len(operations.delete(operations.find(ADDRESS), cancel=True)) == 2
     assert not Job.objects.exists()
+
+
+def publish_for_two_people():
+    publish_many([("e", "k", body_with("ben@example.com")), ("e", "k", body_with(ADDRESS))])
+    [job_id] = operations.find(ADDRESS)
+    return job_id
+
+
+def test_job_with_several_messages_is_deleted_only_after_they_are_sent():
+    job_id = publish_for_two_people()
+
+    assert operations.delete([job_id], cancel=True) == {job_id: DeleteResult.UNFINISHED}
+    assert [run.outcome for run in run_jobs()] == ["succeeded"]
+    assert operations.delete([job_id]) == {job_id: DeleteResult.DELETED}
+
+
+@pytest.mark.parametrize("state", [JobState.DEAD_LETTERED, JobState.QUARANTINED])
+def test_dead_letter_with_several_messages_is_needed_until_it_is_discarded(state):
+    job_id = publish_for_two_people()
+    Job.objects.update(state=state, finished_at=timezone.now())
+
+    assert operations.delete([job_id], cancel=True) == {job_id: DeleteResult.NEEDED}
+    operations.discard([job_id])
+    assert operations.delete([job_id]) == {job_id: DeleteResult.DELETED}
 
 
 @pytest.mark.parametrize("payload", [[], {"args": [7]}, {"args": [[{"body": 7}]]}], ids=str)

@@ -11,7 +11,7 @@ import pytest
 from django.contrib.auth.tokens import default_token_generator
 
 from django_backwave import JobState, operations
-from django_backwave.amqp import publish
+from django_backwave.amqp import publish, publish_many
 from django_backwave.models import Job, Key
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
@@ -115,6 +115,24 @@ def test_erasure_job_logs_a_job_whose_key_may_be_another_persons(jobs, erasure, 
     assert columns_with_marker() == {"job.key", "key.key"}
 
     operations.delete([doubtful.id])
+    assert columns_with_marker() == set()
+
+
+def test_erasure_job_names_a_dead_letter_with_other_peoples_messages(jobs, erasure, ana):
+    publish_many([("users", "reminded", {"email": each}) for each in (ana.email, "ben@example.com")])
+    Job.objects.update(state=JobState.DEAD_LETTERED, finished_at=FAR_FUTURE)
+    batch = Job.objects.get()
+    result = erasure.erase.enqueue(ana)
+
+    run_jobs(raise_errors=False)
+
+    result.refresh()
+    assert str(batch.pk) in result.errors[-1].traceback
+    assert "requeue it, or discard it" in result.errors[-1].traceback
+    operations.requeue([batch.pk])
+    run_jobs()
+    result.requeue()
+    assert run_jobs()[0].outcome == "succeeded"
     assert columns_with_marker() == set()
 
 

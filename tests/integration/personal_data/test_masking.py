@@ -11,6 +11,7 @@ import pytest
 from django_backwave import Secret, send_event
 from django_backwave.base import masking
 from django_backwave.compat import tasks_logger
+from django_backwave.exceptions import FailedWithSecret
 from django_backwave.models import Job, Mark
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, columns_with_marker
@@ -85,16 +86,105 @@ def test_loop_over_many_secrets_forgets_the_oldest_but_not_the_jobs_own(define, 
     assert Job.objects.get().cause == "GiveUp: Secret(…) token0 Secret(…) Secret(…)"
 
 
-def test_logged_tracebacks_are_masked_and_keep_their_exception(jobs, caplog):
+def test_logged_exceptions_are_stand_ins_with_the_masked_traceback(jobs, caplog):
     jobs.refuse.enqueue(MARKER)
     run_jobs()
 
     records = [each for each in caplog.records if each.exc_info]
     assert {each.name for each in records} == {"django_backwave.worker", tasks_logger.name}
     for record in records:
-        assert "refused Secret(…)" in logging.Formatter().format(record)
-        assert MARKER in str(record.exc_info[1])
+        error = record.exc_info[1]
+        assert type(error) is FailedWithSecret
+        assert str(error) == "django_backwave.exceptions.GiveUp: refused Secret(…)"
+        assert ", in refuse\n" in error.__notes__[0]
+        assert "refuse" not in [each.name for each in traceback.extract_tb(error.__traceback__)]
+        assert error.__context__ is None
     assert MARKER not in caplog.text
+
+
+def test_attempt_without_a_secret_keeps_its_real_exception(jobs, caplog):
+    jobs.connect.enqueue(7, MARKER)
+    jobs.fail.enqueue("no luck")
+    _, run, _ = run_jobs()
+
+    assert [each.exc_info[1] for each in caplog.records if each.exc_info] == [run.error] * 2
+
+
+def test_run_jobs_raises_the_real_exception(define):
+    define("raise KeyError(value.reveal())").enqueue(Secret(MARKER))
+
+    with pytest.raises(KeyError, match=MARKER):
+        run_jobs()
+
+
+def test_message_that_the_handler_logs_is_masked(define, caplog):
+    handler = define("import logging", "logging.getLogger('shop').error('100%% sure of %s', value.reveal())")
+    handler.enqueue(Secret(MARKER))
+    run_jobs()
+
+    assert "100% sure of Secret(…)" in caplog.messages
+
+
+def test_extra_of_a_record_is_masked_in_a_copy(define, caplog):
+    handler = define(
+        "import logging",
+        "sent = {'tokens': [value.reveal()], 'tries': 2}",
+        "logging.getLogger('shop').error('no luck', extra={'sent': sent, 'error': KeyError(value.reveal())})",
+        "assert sent['tokens'] == [value.reveal()]",
+    )
+    handler.enqueue(Secret(MARKER))
+    run_jobs()
+
+    [record] = [each for each in caplog.records if each.name == "shop"]
+    assert record.sent == {"tokens": ["Secret(…)"], "tries": 2}
+    assert MARKER not in repr(vars(record))
+
+
+@pytest.mark.parametrize(
+    "container",
+    [
+        "OrderedDict(token=text)",
+        "defaultdict(list, token=[text])",
+        "QueryDict(f'token={text}')",
+        "namedtuple('Login', 'token')(text)",
+        "{text}",
+        "frozenset([text])",
+        "{text: 'expired'}",
+    ],
+)
+@pytest.mark.parametrize("arguments", ["'no luck', extra={'sent': sent}", "sent"])
+def test_any_kind_of_container_in_a_record_is_masked(define, caplog, container, arguments):
+    handler = define(
+        "import logging",
+        "from collections import OrderedDict, defaultdict, namedtuple",
+        "from django.http import QueryDict",
+        "text = value.reveal()",
+        f"sent = {container}",
+        f"logging.getLogger('shop').error({arguments})",
+    )
+    handler.enqueue(Secret(MARKER))
+    run_jobs()
+
+    [record] = [each for each in caplog.records if each.name == "shop"]
+    assert "Secret(…)" in repr(vars(record))
+    assert MARKER not in repr(vars(record))
+
+
+@pytest.mark.parametrize("exc_info", ["True", "error", "sys.exc_info()"])
+def test_event_of_structlog_is_masked_and_stays_a_dict(define, caplog, exc_info):
+    event = f"{{'event': 'no luck', 'reason': str(error), 'exc_info': {exc_info}}}"
+    handler = define(
+        "import logging, sys",
+        "try: raise ValueError(value.reveal())",
+        f"except ValueError as error: logging.getLogger('shop').error({event})",
+    )
+    handler.enqueue(Secret(MARKER))
+    run_jobs()
+
+    [record] = [each for each in caplog.records if each.name == "shop"]
+    assert record.msg["reason"] == "Secret(…)"
+    assert "FailedWithSecret" in repr(record.msg["exc_info"])
+    assert MARKER not in repr(record.msg)
 
 
 def test_traceback_that_the_handler_logs_is_masked(define, caplog):
@@ -153,7 +243,7 @@ def test_formatter_that_renders_the_traceback_itself_prints_no_secret(define, ca
     define("raise GiveUp(value.reveal())").enqueue(Secret(MARKER))
     run_jobs()
 
-    assert "in colour: Secret(…)" in caplog.text
+    assert "in colour: django_backwave.exceptions.GiveUp: Secret(…)" in caplog.text
     assert MARKER not in caplog.text
 
 
@@ -196,7 +286,7 @@ def log_secret_with(formatters, define, monkeypatch):
 def test_formatter_that_clears_the_exception_gets_nothing_appended(define, monkeypatch, render_traceback):
     first, second = log_secret_with([JSONFormatter(render_traceback)] * 2, define, monkeypatch)
 
-    assert json.loads(first)["error"].endswith("ValueError: Secret(…)")
+    assert json.loads(first)["error"].rstrip().endswith("ValueError: Secret(…)")
     assert json.loads(second) == {"message": "no luck", "error": None}
 
 
@@ -206,7 +296,7 @@ def test_formatter_may_render_a_traceback_as_a_list(define, monkeypatch):
 
     [line] = log_secret_with([formatter], define, monkeypatch)
 
-    assert json.loads(line)["error"] == ["ValueError"]
+    assert json.loads(line)["error"] == ["FailedWithSecret"]
 
 
 def test_later_handler_gets_the_masked_traceback_of_an_earlier_one(define, monkeypatch):
@@ -214,7 +304,10 @@ def test_later_handler_gets_the_masked_traceback_of_an_earlier_one(define, monke
     earlier.formatException = lambda info: f"in colour: {info[1]}"
     later.format = lambda record: record.exc_text
 
-    assert log_secret_with([earlier, later], define, monkeypatch)[1] == "in colour: Secret(…)\n"
+    assert (
+        log_secret_with([earlier, later], define, monkeypatch)[1]
+        == "in colour: builtins.ValueError: Secret(…)\n"
+    )
 
 
 @pytest.mark.parametrize("use", ["return {text}", "handler.enqueue({'a': 1, 2: text}.items())"])

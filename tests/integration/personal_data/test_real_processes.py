@@ -34,7 +34,7 @@ django.setup()
 from django_backwave import job, testing
 
 @job
-def handler(token: Token): ...
+def handler(token: {annotation}): ...
 
 call_command("migrate", verbosity=0)
 handler.enqueue("text")
@@ -50,9 +50,9 @@ def worker_with_keys(*keys):
     )
 
 
-def run_project(folder, statement):
+def run_project(folder, statement, annotation):
     script = folder / "project.py"
-    script.write_text(PROJECT.format(statement=statement))
+    script.write_text(PROJECT.format(statement=statement, annotation=annotation))
     root = Path(django_backwave.__file__).parents[1]
     return subprocess.run([sys.executable, script], cwd=root, text=True, capture_output=True, check=False)
 
@@ -95,7 +95,7 @@ def test_worker_prints_masked_tracebacks(jobs):
 
 
 def test_project_without_secrets_imports_nothing_for_them(tmp_path):
-    process = run_project(tmp_path, "from decimal import Decimal as Token")
+    process = run_project(tmp_path, "from decimal import Decimal as Token", "Token")
 
     assert process.returncode == 0, process.stderr
     modules = [
@@ -105,6 +105,6 @@ def test_project_without_secrets_imports_nothing_for_them(tmp_path):
 
 
 def test_enqueue_without_keys_fails_although_nothing_has_imported_secret(tmp_path):
-    process = run_project(tmp_path, "from django_backwave import Secret as Token")
+    process = run_project(tmp_path, "from django_backwave import Secret", "Secret")
 
-    assert "MissingEncryptionKey" in process.stderr
+    assert "import Secret by name, outside TYPE_CHECKING" in process.stderr

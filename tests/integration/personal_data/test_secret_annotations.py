@@ -1,12 +1,11 @@
 """A value whose annotation says `Secret` is encrypted or refused, however the annotation is written."""
 
 import random
-import sys
 from importlib import import_module
 
 import pytest
 
-from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
+from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, use_keys
@@ -16,11 +15,12 @@ pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("pos
 IMPORTS = {
     "evaluated": "from django_backwave import Secret",
     "postponed": "from __future__ import annotations\nfrom django_backwave import Secret",
-    "type checking": (
-        "from __future__ import annotations\nimport typing\n"
-        "if typing.TYPE_CHECKING:\n    from django_backwave import Secret"
-    ),
 }
+
+FOR_TYPE_CHECKERS = (
+    "from __future__ import annotations\nimport typing\n"
+    "if typing.TYPE_CHECKING:\n    from django_backwave import Secret"
+)
 
 CLASSES = """
 from collections import OrderedDict, deque
@@ -238,48 +238,17 @@ def test_unvalidated_pydantic_fields_and_private_attributes_are_encrypted(define
     assert_only_secrets_are_encrypted(define(header, "a: Login", call)(), call)
 
 
-def for_type_checkers(statement):
-    return f"from __future__ import annotations\nfrom typing import *\nif TYPE_CHECKING:\n    {statement}"
-
-
-@pytest.mark.parametrize(
-    ("statement", "annotation"),
-    [
-        ("from django_backwave import Secret as Token", "Token"),
-        ("import django_backwave", "django_backwave.Secret"),
-        ("import django_backwave as jobs", "jobs.Secret | None"),
-        ("from django_backwave import *", "Secret"),
-        ("from django_backwave import Secret; Token = Secret | None", "Token"),
-        ("from django_backwave import Secret; from not_installed import Other", "Secret | Other"),
-    ],
-)
-def test_secret_imported_for_type_checkers_is_recognized_even_without_keys(
-    define, settings, statement, annotation
-):
-    use_keys(settings)
-
-    with pytest.raises(MissingEncryptionKey):
-        define(for_type_checkers(statement), f"a: {annotation}", "S")()
-
-
-def test_alias_from_a_module_that_only_type_checkers_import_is_recognized(define, write_module):
-    types = write_module("from django_backwave import Secret as Token")
-
-    assert_only_secrets_are_encrypted(
-        define(for_type_checkers(f"from {types} import Token"), "a: Token", "S")(), "S"
-    )
-
-
 @pytest.mark.parametrize("has_keys", [True, False])
-def test_projects_own_class_named_secret_is_left_alone(define, write_module, settings, has_keys):
-    types = write_module("class Secret(str): ...")
+@pytest.mark.parametrize(("parameters", "call"), ENCRYPTED)
+def test_string_is_refused_if_only_type_checkers_import_secret(define, settings, parameters, call, has_keys):
     if not has_keys:
         use_keys(settings)
+    enqueue = define(FOR_TYPE_CHECKERS + CLASSES, parameters, call)
 
-    result = define(for_type_checkers(f"from {types} import Secret"), "a: Secret", "S")()
+    with pytest.raises(InvalidArguments, match="import Secret by name, outside TYPE_CHECKING") as refusal:
+        enqueue()
 
-    assert result.args == [MARKER]
-    assert (types in sys.modules) is has_keys
+    assert MARKER not in str(refusal.value)
 
 
 def test_class_defined_after_the_handlers_first_enqueue_is_recognized(write_module):

@@ -44,13 +44,13 @@ def reported_levels():
 @pytest.mark.parametrize(
     ("parameters", "expected"),
     [
-        ("token: Annotated[str, Secret]", {"W045": logging.WARNING}),
-        ("token: 'list[Annotated[str, 1, Secret(\"\")]] | None'", {"W045": logging.WARNING}),
-        ("token: Token", {"W045": logging.WARNING}),
-        ("login: Login", {"W045": logging.WARNING}),
-        ("account: Account", {"W045": logging.WARNING}),
-        ("token=Secret('')", {"I002": logging.INFO}),
-        ("*, token: str = Secret('')", {"I002": logging.INFO}),
+        ("token: Annotated[str, Secret]", {"W045": logging.ERROR}),
+        ("token: 'list[Annotated[str, 1, Secret(\"\")]] | None'", {"W045": logging.ERROR}),
+        ("token: Token", {"W045": logging.ERROR}),
+        ("login: Login", {"W045": logging.ERROR}),
+        ("account: Account", {"W045": logging.ERROR}),
+        ("token=Secret('')", {"I002": logging.ERROR}),
+        ("*, token: str = Secret('')", {"I002": logging.ERROR}),
         ("token: Secret | None = Secret('')", {}),
         ("token: Annotated[Secret, Secret]", {}),
         ("name: Annotated[str, 'Secret'] = ''", {}),
@@ -66,7 +66,7 @@ def test_check_reports_it_without_keys_too(define, settings):
     use_keys(settings)
     define("token: Token")
 
-    assert reported_levels() == {"W045": logging.WARNING}
+    assert reported_levels() == {"W045": logging.ERROR}
 
 
 def test_string_for_annotated_str_stays_a_string(define):

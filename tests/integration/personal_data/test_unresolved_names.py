@@ -1,19 +1,23 @@
 """Looking for `Secret` runs none of a project's code, and a name that may be `Secret` is never ignored."""
 
 import compileall
+import json
 import sys
-import warnings
 from importlib import import_module, invalidate_caches
 from textwrap import dedent, indent
-from uuid import uuid4
 
 import pytest
 from django.apps import apps
+from django.core import checks
+from django.core.management import CommandError, call_command
 
-from django_backwave import Secret
+from django_backwave import Secret, schedules
+from django_backwave.checks import check_handlers
+from django_backwave.client.arguments import secret_annotations
 from django_backwave.client.arguments.declared_classes import SECRET_MODULE, declares_secret
-from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
-from tests.integration.personal_data.support import MARKER, columns_with_marker, use_keys
+from django_backwave.exceptions import InvalidArguments, InvalidSchedule
+from django_backwave.testing import run_jobs
+from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -75,12 +79,11 @@ def test_call_written_for_type_checkers_is_not_made(define, settings, statement)
         "class Row(dict[str, Secret]): ...",
     ],
 )
-def test_secret_in_a_type_defined_for_type_checkers_is_encrypted(define, statement):
+def test_text_for_a_type_defined_for_type_checkers_is_refused(define, statement):
     module = define("Row", for_type_checkers=f"from django_backwave import Secret\n{statement}")
 
-    module.handler.enqueue({"token": MARKER})
-
-    assert columns_with_marker() == set()
+    with pytest.raises(InvalidArguments, match="import Row by name"):
+        module.handler.enqueue({"token": MARKER})
 
 
 def test_annotation_with_a_long_chain_of_classes_can_be_enqueued(define, settings):
@@ -91,40 +94,189 @@ def test_annotation_with_a_long_chain_of_classes_can_be_enqueued(define, setting
 
 
 @pytest.mark.parametrize(
-    ("statement", "annotation"),
+    ("annotation", "value"),
     [
-        ("from {}.aliases import Token", "Token"),
-        ("from {} import Token", "Token"),
-        ("from {} import aliases", "aliases.Token"),
-        ("import {}.aliases as names", "names.Token"),
+        ("Token", MARKER),
+        ("Token | None", MARKER.encode()),
+        ("Token | str", MARKER),
+        ("aliases.Token", MARKER),
+        ("list[Token]", [MARKER]),
+        ("list[Token]", MARKER),
+        ("Sequence[Token]", MARKER),
+        ("Options", {"tokens": [MARKER]}),
+        ("Vault[Token]", [MARKER]),
     ],
 )
-def test_alias_in_an_unimported_module_is_refused_without_keys(
-    define, settings, tmp_path, monkeypatch, statement, annotation
-):
+def test_text_for_any_missing_name_is_refused_only_with_keys(define, settings, annotation, value):
+    with pytest.raises(InvalidArguments, match="outside TYPE_CHECKING"):
+        define(annotation).handler.enqueue(value)
+
     use_keys(settings)
-    package = tmp_path / f"package_{uuid4().hex}"
-    package.mkdir()
-    (package / "__init__.py").write_text("from .aliases import Token")
-    (package / "aliases.py").write_text("from django_backwave import Secret\nToken = Secret | None")
-    module = define(annotation, for_type_checkers=statement.format(package.name))
-    # As in a process in which nothing has imported the class.
-    monkeypatch.setattr(
-        "django_backwave.client.arguments.declared_classes.SECRET_MODULE", f"{SECRET_MODULE}_not_imported"
-    )
-
-    with pytest.raises(MissingEncryptionKey):
-        module.handler.enqueue(MARKER)
+    assert define(annotation).handler.enqueue(value).args
 
 
-def test_module_with_a_secret_class_of_its_own_is_not_imported_without_keys(define, write_module, settings):
-    use_keys(settings)
-    types = write_module("from django_backwave import job\nclass Secret(str): ...")
+CLASSES = """
+    from dataclasses import dataclass
+    from decimal import Decimal
+    from enum import StrEnum
+    from django_backwave import Secret
+    from tests.app.models import Account
+    del Sequence, Literal, Mapping
+    class Status(StrEnum):
+        OPEN = "open"
+    @dataclass
+    class Login:
+        user: str
+        password: Secret
+"""
 
-    result = define("Secret", for_type_checkers=f"from {types} import Secret").handler.enqueue("text")
 
-    assert result.args == ["text"]
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        ("Sequence[str]", "['text']"),
+        ("Vault[str]", "['text']"),
+        ("Literal['text']", "'text'"),
+        ("Order", "Account.objects.create(cents=1)"),
+        ("Sequence[Order] | None", "[Account.objects.create(cents=1)]"),
+        ("Mapping[OrderId, str]", "{'key': 'text'}"),
+        ("tuple[Price, str]", "(Decimal(1), 'text')"),
+        ("Stage", "Status.OPEN"),
+        ("Credentials | Login", "Login('ana', MARKER)"),
+        ("Mapping[str, Sequence[Secret]]", "{'tokens': [MARKER]}"),
+    ],
+)
+def test_value_that_cannot_be_an_unencrypted_secret_passes_a_missing_name(define, annotation, value):
+    module = define(annotation, header=CLASSES)
+
+    module.handler.enqueue(eval(value, {**vars(module), "MARKER": MARKER}))  # noqa: S307
+
+    assert [run.outcome for run in run_jobs()] == ["succeeded"]
+    assert columns_with_marker() == set()
+
+
+def test_module_that_only_type_checkers_import_stays_unimported(define, write_module):
+    types = write_module("class Row: ...")
+
+    define("Row", for_type_checkers=f"from {types} import Row").handler.enqueue(1)
+
     assert types not in sys.modules
+
+
+def test_plain_task_takes_text_for_a_missing_name(write_module, settings):
+    settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
+    source = handler_source("Token", header="from django_backwave.compat import task as job")
+
+    assert import_module(write_module(source)).handler.enqueue("text").args == ["text"]
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_plain_task_refuses_text_only_for_the_name_secret(write_module, settings, has_keys):
+    if not has_keys:
+        use_keys(settings)
+    settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
+    source = handler_source(
+        "Secret | None, note: Note", header="from django_backwave.compat import task as job"
+    )
+    handler = import_module(write_module(source)).handler
+
+    with pytest.raises(InvalidArguments, match="outside TYPE_CHECKING"):
+        handler.enqueue(MARKER, "text")
+    assert handler.enqueue(None, "text").args == [None, "text"]
+
+
+DECORATED = """
+    from functools import wraps
+    from django_backwave import Secret, job as plain_job
+    def job(function):
+        return plain_job(wraps(function)(lambda *args, **kwargs: function(*args, **kwargs)))
+"""
+
+
+def test_decorated_handler_takes_text_beside_a_missing_name_of_a_row_or_a_date(define):
+    optional = "at: datetime | None = None, voucher: Voucher | None = None"
+
+    assert define(f"str, {optional}", header=DECORATED).handler.enqueue("text").args == ["text"]
+    define(f"Secret, {optional}", header=DECORATED).handler.enqueue(MARKER)
+    assert columns_with_marker() == set()
+    with pytest.raises(InvalidArguments, match="Pass the arguments by name"):
+        define("str, pin: Pin | None = None", header=DECORATED).handler.enqueue(MARKER)
+
+
+def test_check_warns_of_a_missing_name_in_the_class_of_a_steps_result(define):
+    header = """
+        from dataclasses import dataclass
+        @dataclass
+        class Receipt:
+            number: ReceiptNumber
+        job = job(types=[Receipt])
+    """
+    name = define("int", header=header).handler.job_name
+
+    [warning] = [each for each in check_handlers() if each.id.endswith("W052") and name in each.msg]
+
+    assert "A field of Receipt" in warning.msg
+    assert "has ReceiptNumber" in warning.msg
+
+
+def test_job_and_schedule_that_are_stored_already_still_run(define, settings):
+    use_keys(settings)
+    handler = define("Token").handler
+    handler.enqueue("text")
+    schedules.put("daily", handler, "0 3 * * *", args=["text"])
+    use_keys(settings, OLD_KEY)
+    declares_secret.clear()  # as in a new process
+    secret_annotations._annotations_by_owner.clear()
+
+    schedules.run_now("daily")
+
+    assert [run.outcome for run in run_jobs()] == ["succeeded"] * 2
+    with pytest.raises(InvalidSchedule, match="outside TYPE_CHECKING"):
+        schedules.put("other", handler, "0 3 * * *", args=["text"])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "has_keys", "is_reported"),
+    [
+        ("Token", True, True),
+        ("list[aliases.Token] | None", True, True),
+        ("Token", False, False),
+        ("Secret", False, True),
+        ("Sequence[str]", True, False),
+        ("Voucher", True, False),
+        ("UUID", True, False),
+    ],
+)
+def test_check_warns_of_a_missing_name_that_would_refuse_text(
+    define, settings, annotation, has_keys, is_reported
+):
+    if not has_keys:
+        use_keys(settings)
+    name = define(annotation, header="del Sequence").handler.job_name
+
+    found = [
+        (each.id, each.level) for each in check_handlers() if each.id.endswith("W052") and name in each.msg
+    ]
+
+    assert found == [("django_backwave.W052", checks.WARNING)] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("annotation", "committed"), [("Token | None", "encrypted Secret"), ("Login", "Login")]
+)
+def test_manifest_that_knew_the_missing_name_passes_its_check(define, tmp_path, annotation, committed):
+    name, file = define(annotation).handler.job_name, tmp_path / "jobs.json"
+    call_command("backwave_manifest", "--write", file)
+    manifest = json.loads(file.read_text())
+    manifest["jobs"][name]["takes"] = {"value": [committed]}
+    file.write_text(json.dumps(manifest))
+
+    call_command("backwave_manifest", "--check", file)
+
+    manifest["jobs"][name]["takes"] = {"value": ["row of app.Account"]}
+    file.write_text(json.dumps(manifest))
+    with pytest.raises(CommandError, match="that this code breaks"):
+        call_command("backwave_manifest", "--check", file)
 
 
 def assert_needs_wrapped_secret(handler):
@@ -160,19 +312,6 @@ def test_string_is_refused_if_the_source_file_is_missing(write_module, tmp_path,
     invalidate_caches()
 
     assert_needs_wrapped_secret(import_module(name).handler)
-
-
-@pytest.mark.parametrize("action", ["always", "error"])
-def test_source_with_an_invalid_escape_is_read_without_a_warning(define, action):
-    statement = "from django_backwave import Secret as Token"
-    with warnings.catch_warnings(action="ignore"):  # as silent as an import of compiled code
-        module = define("Token", for_type_checkers=statement, header=rf"PATTERN = '\d {action}'")
-
-    with warnings.catch_warnings(record=True, action=action, category=SyntaxWarning) as caught:
-        module.handler.enqueue(MARKER)
-
-    assert caught == []
-    assert columns_with_marker() == set()
 
 
 def test_annotation_that_raises_when_inspected_is_ignored_without_secrets(define, settings, monkeypatch):
@@ -222,20 +361,8 @@ def test_secret_for_type_checkers_in_another_module_is_found_without_keys(
     assert declares_secret[handler.func, handler.types]
 
 
-def test_undefined_name_secret_means_nothing_without_keys(define, settings):
-    use_keys(settings)
-
-    assert define("Secret").handler.enqueue("text").args == ["text"]
-
-
-def test_secret_class_of_a_package_that_is_not_installed_is_left_alone(define):
-    module = define("Secret", for_type_checkers="from not_installed import Secret")
-
-    assert module.handler.enqueue("text").args == ["text"]
-
-
 @pytest.mark.parametrize("annotation", ["Secret | None", "Login", "Options", "Pair"])
-def test_lazy_annotation_with_secret_for_type_checkers_is_encrypted(write_module, annotation):
+def test_lazy_annotation_with_secret_for_type_checkers_refuses_text(write_module, annotation):
     classes = """
         from dataclasses import dataclass
         @dataclass
@@ -253,69 +380,18 @@ def test_lazy_annotation_with_secret_for_type_checkers_is_encrypted(write_module
     module = import_module(write_module(source))
     cls = getattr(module, annotation, None)
 
-    module.handler.enqueue(cls(token=MARKER) if cls else MARKER)
+    with pytest.raises(InvalidArguments, match="outside TYPE_CHECKING"):
+        module.handler.enqueue(cls(token=MARKER) if cls else MARKER)
 
-    assert columns_with_marker() == set()
 
-
-@pytest.fixture
-def without_keys_or_secret(own_registry, settings, monkeypatch):  # after `own_registry`, which sets keys
-    """Act as a process that has no keys, and in which nothing has imported the class."""
+@pytest.mark.parametrize("annotation", ["Secret | None", "django_backwave.Secret", "list[Token]"])
+def test_name_secret_refuses_text_in_a_process_without_keys_or_the_class(
+    define, settings, monkeypatch, annotation
+):
     use_keys(settings)
     monkeypatch.setattr(
         "django_backwave.client.arguments.declared_classes.SECRET_MODULE", f"{SECRET_MODULE}_not_imported"
     )
 
-
-@pytest.mark.parametrize("has_keys", [True, False])
-@pytest.mark.parametrize(
-    ("header", "statement", "annotation"),
-    [
-        ("from django_backwave import *", "pass", "'Secret | None'"),
-        ("from django_backwave import *", "from os import *", "Secret"),
-        ("from {} import *", "pass", "Secret"),
-        ("from {} import Token", "pass", "Token"),
-        ("import {} as names", "pass", "names.Secret"),
-        ("", "from {} import Secret", "Secret"),
-    ],
-)
-def test_string_is_refused_if_secret_is_expected_from_a_star_import(
-    define, write_module, request, has_keys, header, statement, annotation
-):
-    if not has_keys:
-        request.getfixturevalue("without_keys_or_secret")
-    names = write_module("from django_backwave import *\ntype Token = Secret")
-    module = define(annotation, header=header.format(names), for_type_checkers=statement.format(names))
-
     with pytest.raises(InvalidArguments, match="may mean Secret"):
-        module.handler.enqueue(MARKER)
-
-
-@pytest.mark.usefixtures("without_keys_or_secret")
-@pytest.mark.parametrize("statement", ["from {} import Secret", "from {} import *", "from missing import *"])
-def test_own_secret_class_beside_a_star_import_is_left_alone(define, write_module, statement):
-    types = write_module("from django_backwave import *\nclass Secret(str): ...")
-    header = "from django_backwave import *"
-    module = define("Secret", header=header, for_type_checkers=statement.format(types))
-
-    assert module.handler.enqueue("text").args == ["text"]
-    assert types not in sys.modules
-
-
-@pytest.mark.usefixtures("without_keys_or_secret")
-@pytest.mark.parametrize("statement", ["from django_backwave import Secret as Token", "from {} import Token"])
-def test_lazily_exported_alias_is_refused_without_keys(define, write_module, tmp_path, statement):
-    aliases = write_module("from django_backwave import Secret as Token")
-    package = tmp_path / f"package_{uuid4().hex}"
-    package.mkdir()
-    source = f"""
-        def __getattr__(name):
-            if name != "Token":
-                raise AttributeError(name)
-            {statement.format(aliases)}
-            return Token
-    """
-    (package / "__init__.py").write_text(dedent(source))
-
-    with pytest.raises(MissingEncryptionKey):
-        define("names.Token", header=f"import {package.name} as names").handler.enqueue(MARKER)
+        define(annotation, header="type Token = Secret").handler.enqueue(MARKER)

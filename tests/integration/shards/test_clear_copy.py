@@ -12,7 +12,6 @@ from django_backwave import JobState, on_shard, operations, schedules
 from django_backwave.amqp import publish
 from django_backwave.base.internal_signals import jobs_cut_short
 from django_backwave.core.states import REQUEUEABLE
-from django_backwave.exceptions import LikelyMistake
 from django_backwave.features.schedules import declared
 from django_backwave.models import Job, Outgoing, Schedule, Worker
 from django_backwave.store.running.heartbeat import register_consumer
@@ -22,6 +21,11 @@ from tests.integration.shards.support import ALIASES, SHARDED
 from tests.support import factories
 
 pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+
+
+@pytest.fixture(autouse=True)
+def _name_the_outbox(shards, settings):
+    settings.BACKWAVE |= {"OTHER_DATABASES": ["other"]}
 
 
 def run_clear_copy(*arguments):
@@ -45,8 +49,7 @@ def test_clear_copy_discards_all_pending_work_and_pauses_schedules(settings, mon
         Job.objects.using("eu").filter(pk=report_shard.enqueue().id).update(state=JobState.DEAD_LETTERED)
         schedules.put("digest", report_shard, timedelta(seconds=1))
         publish("orders", "paid", {}, sequence="order-7")
-    with pytest.warns(LikelyMistake, match="OTHER_DATABASES"):  # no setting names this outbox
-        report_shard.using(outbox="other", database="us").enqueue()
+    report_shard.using(outbox="other", database="us").enqueue()
     told = []
     jobs_cut_short.connect(tell := lambda job_ids, **_: told.extend(job_ids))
     request.addfinalizer(lambda: jobs_cut_short.disconnect(tell))
@@ -98,3 +101,25 @@ def test_clear_copy_changes_nothing_if_a_worker_or_consumer_is_alive(who):
     job.refresh()
     assert job.state is JobState.READY
     assert "asia" not in run_clear_copy("--noinput", "--database", "eu")
+
+
+def test_clear_copy_refuses_if_an_alias_that_no_setting_names_has_the_tables(settings):
+    settings.BACKWAVE = {"SHARDS": ALIASES}
+    job = report_shard.using(database="eu").enqueue()
+
+    with pytest.raises(CommandError, match=r"'other' .* may be production. .* --database eu"):
+        run_clear_copy("--noinput")
+
+    job.refresh()
+    assert job.state is JobState.READY
+    assert "Cleared 'other'" in run_clear_copy("--noinput", "--database=eu", "--database=other")
+
+
+def test_clear_copy_leaves_a_declared_replica_alone(settings, monkeypatch):
+    settings.BACKWAVE = {"SHARDS": ALIASES}
+    monkeypatch.setitem(connections["other"].settings_dict, "TEST", {"MIRROR": "eu"})
+
+    text = run_clear_copy("--noinput")
+
+    assert "Cleared 'eu'" in text
+    assert "'other'" not in text

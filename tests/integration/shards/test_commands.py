@@ -134,3 +134,14 @@ def test_a_worker_refuses_an_alias_that_leads_to_another_database_than_its_shard
         call_and_capture("backwave_worker", "--shard", "eu", "--database", "us", "--drain")
     with pytest.raises(CommandError, match="Write --shard us"):
         call_and_capture("backwave_worker", "--database", "us", "--drain")
+
+
+def test_the_jobs_command_finds_the_shard_of_an_id_and_needs_one_for_a_filter():
+    result = report_shard.using(database="us").enqueue()
+
+    with pytest.raises(CommandError, match="Add --database"):
+        call_and_capture("backwave_jobs", "cancel", "--state", "ready", "--noinput")
+    assert result.id in call_and_capture("backwave_jobs", "list", "--database", "us")[1]
+    assert result.id in call_and_capture("backwave_jobs", "list", result.id)[1]
+    assert call_and_capture("backwave_jobs", "cancel", result.id)[:2] == (0, f"{result.id}: cancelled\n")
+    assert f"requeue {result.id} --database us" in call_and_capture("backwave_jobs", "show", result.id)[1]

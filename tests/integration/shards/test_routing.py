@@ -61,7 +61,6 @@ from tests.integration.shards.support import (
 
 pytestmark = [
     *SHARDED,
-    pytest.mark.filterwarnings("ignore:Nothing has chosen a shard"),  # test_shard_choice.py has that
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
@@ -78,10 +77,15 @@ def enqueue_in_transactions(*blocks):
         return report_shard.enqueue()
 
 
-@pytest.mark.parametrize(
-    ("open_on", "home"),
-    [((), "default"), (("us",), "us"), (("default",), "default"), (("default", "asia"), "asia")],
-)
+@pytest.mark.parametrize("open_on", [(), ("default",)])
+def test_a_transaction_on_the_usual_database_chooses_no_shard(open_on):
+    with pytest.raises(InvalidShard, match="Nothing has chosen a shard"):
+        enqueue_in_transactions(*open_on)
+
+    assert enqueue_in_transactions(on_shard("default"), *open_on).database == "default"
+
+
+@pytest.mark.parametrize(("open_on", "home"), [(("us",), "us"), (("default", "asia"), "asia")])
 def test_enqueue_uses_the_shard_of_the_open_transaction(open_on, home):
     result = enqueue_in_transactions(*open_on)
 
@@ -123,7 +127,8 @@ def test_a_job_that_could_commit_without_its_transaction_is_refused(settings):
 
     assert enqueued_jobs() == []
     assert [
-        enqueue_in_transactions(*each).database for each in ((), ("us",), (on_shard("us"), "eu", "us"))
+        enqueue_in_transactions(*each).database
+        for each in ((on_shard("eu"),), ("us",), (on_shard("us"), "eu", "us"))
     ] == [
         "eu",
         "us",
@@ -335,7 +340,7 @@ def test_handlers_find_their_rows_and_their_threads_know_the_shard():
             Entry.objects.using(alias).create(key="order:7")
             pay.enqueue(7)
             report_shard.enqueue()
-    report_shard.enqueue()
+    report_shard.using(database="default").enqueue()
     assert_enqueued(pay.using(database="us"), 7)
     assert_not_enqueued(pay.using(database="asia"))
     with on_shard("eu"):
@@ -489,7 +494,7 @@ def test_the_checks_look_at_each_shard(settings, monkeypatch):
 
     assert "'eu' and 'us'" in told.pop("django_backwave.E015")
     assert "'asia'" in told.pop("django_backwave.E006")
-    assert not told
+    assert list(told) == ["django_backwave.W036"]
 
 
 @pytest.mark.parametrize(("listed", "warned"), [(ALIASES, []), (["default", "eu"], ["default"])])
@@ -497,7 +502,7 @@ def test_atomic_requests_on_a_shard_gives_w035(settings, monkeypatch, listed, wa
     settings.BACKWAVE = {"SHARDS": listed}
     monkeypatch.setitem(connections["default"].settings_dict, "ATOMIC_REQUESTS", True)
 
-    told = [each.msg for each in check_databases() if each.id == "django_backwave.W035"]
+    told = [each.msg for each in check_databases() if each.id == "django_backwave.W035" and each.is_serious()]
 
     assert [text.split("'")[1] for text in told] == warned
 

@@ -3,23 +3,26 @@
 import asyncio
 import pickle
 from dataclasses import dataclass
+from datetime import timedelta
 
 import pytest
 from django.contrib.auth.models import User
 from django.db import OperationalError, connections, transaction
 
 from django_backwave import current_shard, enqueue_many, job, on_shard, schedules, send_event, why
+from django_backwave.compat import task
 from django_backwave.core.latches import Parent
 from django_backwave.exceptions import (
     DuplicateKey,
     EnqueueOutcomeUnknown,
     InvalidJob,
+    InvalidSchedule,
     InvalidShard,
     LikelyMistake,
 )
 from django_backwave.models import Schedule
 from django_backwave.shards import serving_shard
-from django_backwave.testing import enqueued_jobs, run_jobs
+from django_backwave.testing import enqueued_jobs, run_jobs, run_schedules
 from tests.app.models import Entry
 from tests.integration.shards.jobs import Router, report_shard, tick
 from tests.integration.shards.support import ALIASES, SHARDED, databases_with_job, entry_keys
@@ -39,6 +42,10 @@ def mark_as_paid(order):
 
 @job(types=[Basket])
 def accept_arguments(*things): ...
+
+
+@task
+def installed_apps_task(): ...
 
 
 @job(key="order:{order.pk}", on_conflict="reject")
@@ -142,7 +149,7 @@ def test_partial_commit_across_shards_raises_outcome_unknown_and_can_be_retried(
     assert sorted(each.database for each in enqueued_jobs()) == ["eu", "us"]
 
 
-def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(settings):
+def test_a_job_that_cannot_go_to_its_instances_shard_is_refused():
     order, other = create_order_in("eu"), create_order_in("us")
     parent = report_shard.using(database="default").enqueue()
 
@@ -156,36 +163,58 @@ def test_a_job_that_cannot_go_to_its_instances_shard_is_warned_of_or_refused(set
         accept_arguments.using(after=parent).enqueue,
     )
     for call in (*calls[:2], lambda: calls[2](order)):
-        settings.BACKWAVE = {"SHARDS": ALIASES}
-        with pytest.warns(LikelyMistake, match="from the shard 'eu', but goes to 'default'"):
-            assert call().database == "default"
-        settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
-        with pytest.raises(InvalidShard, match="from the shard 'eu'"):
+        with pytest.raises(InvalidShard, match="from the shard 'eu', but goes to 'default'"):
             call()
+    assert len(enqueued_jobs()) == 1
     assert accept_arguments.using(database="default").enqueue(order, other).database == "default"
 
 
-def test_a_job_without_a_shard_is_warned_of_if_the_usual_database_has_tenants(settings):
+def test_a_task_without_a_shard_is_warned_of_or_refused_by_the_setting(settings):
+    settings.TASKS = {"default": {"BACKEND": "django_backwave.backend.BackWaveBackend"}}
+    with pytest.warns(LikelyMistake, match="Nothing has chosen a shard"):
+        assert installed_apps_task.enqueue().database == "default"
+
+    settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
+    with pytest.raises(InvalidShard, match=r"REQUIRE_SHARD.*Nothing has chosen"):
+        installed_apps_task.enqueue()
+
+
+def test_a_stored_schedule_with_another_shards_row_still_runs(clock, monkeypatch):
+    order = create_order_in("eu")
+    with on_shard("default"):
+        with pytest.raises(InvalidSchedule, match="from the shard 'eu'"):
+            schedules.put("bill", accept_arguments, timedelta(hours=1), args=[order])
+        with monkeypatch.context() as patch:
+            patch.setattr(schedules, "check_shard", lambda *_: None)
+            schedules.put("bill", accept_arguments, timedelta(hours=1), args=[order])
+        run_schedules("bill", until=timedelta(hours=1))
+
+    runs = run_jobs()
+
+    assert [(run.result.database, run.outcome) for run in runs] == [("default", "succeeded")]
+
+
+def test_a_job_without_a_shard_is_refused_if_the_usual_database_has_tenants(settings):
     class NoTenants(Router):
         def allow_migrate(self, db, app_label, **hints):
             return db != "default" or app_label != "app"
 
-    with pytest.warns(
-        LikelyMistake, match="Nothing has chosen a shard for tests.integration.shards.jobs.tick"
-    ):
-        assert tick.enqueue(7).database == "default"
+    for call in (tick.enqueue, tick.prepare, lambda at: enqueue_many(tick, [((at,), {})])):
+        with pytest.raises(InvalidShard, match=f"Nothing has chosen a shard for {tick.job_name}"):
+            call(7)
+    assert enqueued_jobs() == []
     for block in (on_shard("default"), serving_shard("default")):
         with block:
             tick.enqueue(7)
     accept_arguments.enqueue(create_order_in("default"))
-    with pytest.warns(LikelyMistake, match="Nothing has chosen"), transaction.atomic():
+    with pytest.raises(InvalidShard, match="Nothing has chosen"), transaction.atomic():
         tick.enqueue(7)
 
     settings.DATABASE_ROUTERS = [NoTenants()]
     tick.enqueue(7)
     settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
     for call in (tick.enqueue, tick.prepare, lambda at: enqueue_many(tick, [((at,), {})])):
-        with pytest.raises(InvalidShard, match=r"REQUIRE_SHARD.*Nothing has chosen"):
+        with pytest.raises(InvalidShard, match="Nothing has chosen"):
             call(7)
     assert tick.using(database="default").enqueue(7).database == "default"
 
@@ -213,8 +242,7 @@ def test_a_parent_in_another_shard_is_refused_at_the_enqueue(outbox):
 
 
 @pytest.mark.parametrize("given", ["result", "handle", "id"])
-def test_job_without_a_shard_goes_to_its_parents_shard_with_a_warning(settings, given):
-    """0.3 took these enqueues, and ran all of the jobs in the usual database."""
+def test_job_without_a_shard_goes_to_its_parents_shard(settings, given):
     parent = accept_arguments.enqueue(create_order_in("eu"))
     child = report_shard.using(after=getattr(parent, given, parent))
 
@@ -230,25 +258,23 @@ def test_job_without_a_shard_goes_to_its_parents_shard_with_a_warning(settings, 
         lambda: asyncio.run(child.aenqueue()),
         lambda: enqueue_many(child, [((), {})])[0],
     ):
-        with pytest.warns(LikelyMistake, match=r"follows its after= to 'eu'.*using\(database='eu'\)"):
-            assert call().database == "eu"
+        assert call().database == "eu"
     settings.BACKWAVE = {"SHARDS": ALIASES, "REQUIRE_SHARD": True}
-    with pytest.raises(InvalidShard, match=r"REQUIRE_SHARD.*follows its after="):
-        child.enqueue()
+    assert child.enqueue().database == "eu"
 
-    assert [run.result.status for run in run_jobs()] == ["SUCCESSFUL"] * 6
+    assert [run.result.status for run in run_jobs()] == ["SUCCESSFUL"] * 7
 
 
-def test_shard_of_a_parent_id_overrides_the_instance_shard_with_a_warning(django_assert_max_num_queries):
-    order, child = (
-        create_order_in("eu"),
-        accept_arguments.using(after=accept_arguments.using(database="default").enqueue().id),
-    )
+def test_shard_of_a_parent_id_is_looked_up_once_for_a_batch(django_assert_max_num_queries):
+    order = create_order_in("default")
+    child = accept_arguments.using(after=accept_arguments.using(database="default").enqueue().id)
 
-    with pytest.warns(LikelyMistake, match="from the shard 'eu'"), django_assert_max_num_queries(20):
+    with django_assert_max_num_queries(20):
         found = enqueue_many(child, [((order,), {})] * 40)
 
     assert {each.database for each in found} == {"default"}
+    with pytest.raises(InvalidShard, match="from the shard 'eu'"):
+        enqueue_many(child, [((create_order_in("eu"),), {})])
 
 
 def test_job_with_a_chosen_shard_rejects_a_parent_in_another_shard(settings):
@@ -288,8 +314,7 @@ def test_a_job_follows_the_id_of_a_parent_that_is_still_in_the_outbox():
     order = create_order_in("eu")
     with transaction.atomic():
         parent = accept_arguments.using(outbox="default").enqueue(order)
-        with pytest.warns(LikelyMistake, match="follows its after= to 'eu'"):
-            child = report_shard.using(outbox="default", after=parent.id).enqueue()
+        child = report_shard.using(outbox="default", after=parent.id).enqueue()
 
     ran = [run.result.id for run in run_jobs() if run.result.database == "eu"]
 

@@ -21,6 +21,7 @@ MODULES = [
     "test_schedules.py",
     "test_workers.py",
     "schemas/command_tests.py",
+    "schemas/commit_tests.py",
     "schemas/content_type_tests.py",
     "schemas/schema_tests.py",
     "../../docs/test_clear_tenant_recipe.py",

@@ -109,8 +109,32 @@ def test_no_tenants_prefix_begins_that_of_another(names):
         assert [each for each in prefixes if each.startswith(prefix)] == [prefix]
 
 
+@pytest.mark.parametrize("task", [jobs.send_receipt, jobs.debounced_echo])
+def test_code_without_a_tenant_is_refused_a_tenants_key(task):
+    with as_tenant("acme"):
+        own = task.enqueue(7)
+
+    with pytest.raises(DuplicateKey, match="Enqueue while that tenant is current") as raised:
+        task.using(key=own.key).enqueue(8)
+
+    assert raised.value.result is None
+    assert refreshed([own], "args") == [[7]]
+
+
+def test_key_that_begins_like_a_tenants_is_free_until_the_tenant_uses_it():
+    task = jobs.send_receipt.using(key="acme/receipt:7")
+
+    assert task.enqueue(7).id == task.enqueue(7).id
+
+
 @pytest.mark.usefixtures("without_prefixes")
 class TestWithoutPrefixes:
+    def test_code_without_a_tenant_gets_the_tenants_job(self):
+        with as_tenant("acme"):
+            own = jobs.send_receipt.enqueue(7)
+
+        assert jobs.send_receipt.enqueue(7).id == own.id
+
     def test_key_from_before_the_setting_still_finds_its_job(self):
         earlier = jobs.wait_for_approval.enqueue(7)
 

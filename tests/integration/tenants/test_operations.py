@@ -11,6 +11,7 @@ from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import DOCS, code_blocks
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import as_tenant, call_as_everyone, refreshed
+from tests.support.commands import call_backwave_command
 
 pytestmark = pytest.mark.django_db
 
@@ -85,3 +86,16 @@ def test_batches_continue_past_other_tenants_jobs():
     with as_tenant("acme"):
         assert len(operations.find("ana")) == 1500
         assert operations.cancel_matching(queue="default").counts.total() == 1500
+
+
+@pytest.mark.parametrize("where", ["--queue=default", "--tag=vip", "--sequence=customer:7"])
+def test_backwave_jobs_lists_and_changes_only_the_tenants_jobs(where):
+    results = call_as_everyone(jobs.report_tenant.using(tags=["vip"], sequence="customer:7").enqueue)
+
+    with as_tenant("acme"):
+        lists = [call_backwave_command("jobs", "list", *filters)[1] for filters in ([], [where])]
+        cancelled = call_backwave_command("jobs", "cancel", where, "--noinput")
+
+    assert [[each.id in text for each in results] for text in lists] == [[True, False, False]] * 2
+    assert cancelled == (0, "1 job will be cancelled.\ncancelled: 1\n")
+    assert refreshed(results, "state") == [JobState.CANCELLED, JobState.READY, JobState.READY]

@@ -65,7 +65,6 @@ def test_async_handler_sees_a_tenant_in_asgirefs_local():
     process = drain("--concurrency", "1", tenants_class=classes.InAsgirefLocal)
 
     assert refreshed(results, "output") == EVERYONE, str(process)
-    assert not process.lines_with("kind=invisible_tenant")
 
 
 @pytest.mark.extra_on("postgres", "mysql")

@@ -70,6 +70,18 @@ def test_status_counts_all_tenants_jobs_and_says_so(three_jobs):
     assert stderr == NOTICE
 
 
+def test_jobs_says_so_if_a_filter_is_not_limited_to_the_tenant(three_jobs, settings):
+    stdout, stderr = call_under_acme("backwave_jobs", "cancel", "--queue=default", "--noinput")
+
+    assert (stdout, NOTICE in stderr) == (
+        ("cancelled: 1\n", False) if settings.BACKWAVE else ("cancelled: 3\n", True)
+    )
+
+
+def test_jobs_says_that_a_pause_is_for_all_tenants(three_jobs):
+    assert call_under_acme("backwave_jobs", "pause", "--queue=default") == ("Queue default: paused\n", NOTICE)
+
+
 def test_doctor_finds_the_migrations_and_indexes(three_jobs):
     stdout, stderr = call_under_acme("backwave_doctor", "--json")
 
@@ -165,15 +177,15 @@ def tenant_tables_result():
 
 
 @pytest.mark.parametrize("app", ["django_backwave", "django_backwave.apps.BackWaveConfig"])
-def test_app_in_both_lists_is_a_warning_in_every_schema(settings, app):
+def test_app_in_both_lists_is_an_error_in_every_schema(settings, app):
     settings.TENANT_APPS = [*settings.TENANT_APPS, app]
 
     assert call_as_everyone(database_check_ids) == [["W051"]] * 3
-    assert check_databases()[0].level == checks.WARNING
+    assert check_databases()[0].level == checks.ERROR
     assert tenant_tables_result().severity is Severity.WARNING
 
 
-def test_app_in_a_tenant_type_is_a_warning(settings):
+def test_app_in_a_tenant_type_is_an_error(settings):
     use_tenant_types(settings, ["django_backwave"])
 
     assert database_check_ids() == ["W051"]

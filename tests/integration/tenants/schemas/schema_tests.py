@@ -13,7 +13,7 @@ from django_backwave import JobState, job, operations
 from django_backwave.amqp import Message, on_message, receivers
 from django_backwave.base import tenants
 from django_backwave.checks import check_tenants
-from django_backwave.exceptions import InvalidArguments, LikelyMistake
+from django_backwave.exceptions import InvalidArguments
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.testing import receive, run_jobs
 from tests.app.models import Account
@@ -125,7 +125,11 @@ def test_check_points_to_the_setting_only_while_it_is_missing(settings):
 
     settings.BACKWAVE = {}
 
-    assert [(each.id, each.level) for each in check_tenants()] == [("django_backwave.I003", checks.INFO)]
+    assert [(each.id, each.level) for each in check_tenants()] == [("django_backwave.I003", checks.ERROR)]
+
+    settings.BACKWAVE = {"TENANTS": None}
+
+    assert check_tenants() == []
 
 
 def former_enqueue_hook(task):
@@ -205,33 +209,45 @@ def test_instance_whose_copy_has_failed_is_still_refused():
             jobs.read_balance.enqueue(account)
 
 
-class TestFindForARowOfThePublicSchema:
-    """Any warning that a test doesn't expect fails it."""
+class TestFindWithoutACurrentTenant:
+    @pytest.fixture
+    def accounts(self):
+        """The account 1 of acme, globex and the public schema."""
+        return call_as_everyone(Account.objects.create, pk=1, cents=10)
 
     @pytest.fixture
-    def account(self):
-        return Account.objects.create(pk=1, cents=10)
+    def job_ids(self, accounts):
+        results = call_as_everyone(lambda: jobs.read_balance.enqueue(Account.objects.get()))
+        return [UUID(each.id) for each in results]
 
-    @pytest.fixture
-    def job_of_acme(self):
-        with as_tenant("acme"):
-            return UUID(jobs.read_balance.enqueue(Account.objects.create(pk=1, cents=20)).id)
+    def test_row_finds_only_the_jobs_of_its_schema(self, accounts, job_ids):
+        assert [operations.find(each) for each in accounts] == [[each] for each in job_ids]
 
-    def test_tenants_job_is_returned_with_a_warning(self, account, job_of_acme, caplog):
-        with pytest.warns(LikelyMistake, match=r"app\.Account from the public schema"):
-            assert operations.find(account) == [job_of_acme]
+    def test_instance_that_was_not_loaded_belongs_to_the_current_schema(self, job_ids):
+        assert call_as_everyone(lambda: operations.find(Account(pk=1))) == [[each] for each in job_ids]
 
-        assert "kind=other_tenants_jobs" in caplog.text
+    def test_row_without_a_recorded_schema_belongs_to_the_current_one(self, accounts, job_ids):
+        del accounts[-1]._state.backwave_schema  # as under a class with `check_instance = None`
 
-    def test_instance_that_was_not_loaded_gives_no_warning(self, job_of_acme):
-        assert operations.find(Account(pk=1)) == [job_of_acme]
+        assert operations.find(accounts[-1]) == job_ids[-1:]
 
-    def test_tenants_jobs_that_match_by_a_string_a_tag_or_a_shared_row_give_no_warning(self, account):
+    def test_rows_of_two_schemas_are_each_searched_in_their_own(self, accounts, job_ids):
+        with as_tenant("globex"):
+            second = Account.objects.create(pk=2, cents=10)
+            job_of_second = UUID(jobs.read_balance.enqueue(second).id)
+
+        assert set(operations.find(accounts[0], second)) == {job_ids[0], job_of_second}
+
+    def test_row_confines_the_strings_and_the_tag_of_its_call(self, accounts):
+        *_, by_string = call_as_everyone(jobs.report_tenant.enqueue, "ana")
+        *_, by_tag = call_as_everyone(jobs.report_tenant.using(tags=["vip"]).enqueue)
+
+        assert set(operations.find(accounts[-1], "ana", tag="vip")) == {UUID(by_string.id), UUID(by_tag.id)}
+
+    def test_shared_rows_strings_and_tags_reach_all_tenants(self):
         customer = Customer.objects.get(schema_name="acme")
-        jobs.read_balance.enqueue(account)
-        with as_tenant("acme"):
-            jobs.report_tenant.enqueue("ana")
-            jobs.report_tenant.using(tags=["vip"]).enqueue()
-            jobs.report_tenant.enqueue(customer)
+        call_as_everyone(jobs.report_tenant.enqueue, "ana")
+        call_as_everyone(jobs.report_tenant.using(tags=["vip"]).enqueue)
+        call_as_everyone(jobs.report_tenant.enqueue, customer)
 
-        assert len(operations.find(account, "ana", customer, tag="vip")) == 4
+        assert len(operations.find("ana", customer, tag="vip")) == 9

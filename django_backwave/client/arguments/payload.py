@@ -19,7 +19,8 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.functional import LazyObject, Promise
 
 from django_backwave import conf
-from django_backwave.base.masking import mask_secrets
+from django_backwave.base.reprs import short_repr
+from django_backwave.client.arguments.size_budget import BITS_PER_DIGIT, COST_PER_VALUE, SizeBudget, TooLarge
 from django_backwave.core.text.jsontext import encode_json, escape_surrogates
 from django_backwave.exceptions import InvalidArguments, InvalidEvent, InvalidJob, InvalidOutput
 from django_backwave.logs import get_logger, warn_once
@@ -28,8 +29,11 @@ from django_backwave.logs import get_logger, warn_once
 
 #: Only these exact types qualify, because a subclass or a lazy object may need a conversion or a warning.
 _CONTAINER_TYPES = frozenset({dict, list, tuple})
-_PLAIN_TYPES = _CONTAINER_TYPES | {type(None), bool, int, float, str}
-_PLAIN_TYPES |= {date, datetime, time, timedelta, Decimal, UUID}
+_SCALAR_TYPES = frozenset({type(None), bool, int, float, str, date, datetime, time, timedelta, Decimal, UUID})
+_PLAIN_TYPES = _CONTAINER_TYPES | _SCALAR_TYPES
+
+#: The plain types whose values can have any size.
+_UNBOUNDED_TYPES = _CONTAINER_TYPES | {str, int, Decimal}
 
 #: A value with more items is left to the caller. This also ends the search in a list that contains itself.
 MAX_ITEMS = 2_000_000
@@ -48,41 +52,65 @@ class PlainJSONEncoder(json.JSONEncoder):
         )
         self._max_depth = max_depth
 
-    def encode_if_plain(self, value: Any) -> str | None:
-        """Return a value as JSON if it has only built-in types and string keys, and otherwise None."""
+    def encode_if_plain(self, value: Any, max_bytes: int) -> str | None:
+        """Return a value as JSON if it has only built-in types and string keys, and otherwise None.
+
+        A value that is far larger than ``max_bytes`` gives None too.
+        """
         # With its default limit on digits, Python itself refuses the integers that a reader couldn't decode.
         limits_digits = 0 < sys.get_int_max_str_digits() <= sys.int_info.default_max_str_digits
-        if not (limits_digits and _has_only_plain_types(value, self._max_depth)):
-            return None
         try:
-            return self.encode(value)
-        except ValueError:  # the caller's own conversion names the value
-            return None
+            if limits_digits and (
+                type(value) in _SCALAR_TYPES
+                or _has_only_plain_types(value, self._max_depth, SizeBudget(max_bytes))
+            ):
+                return self.encode(value)
+        except (ValueError, TooLarge):  # the caller's own conversion names the fault, such as a cycle
+            pass
+        return None
 
 
-def _has_only_plain_types(value: Any, max_depth: int) -> bool:
-    """Check one level of nesting at a time, so that all loops run in C."""
+def _has_only_plain_types(value: Any, max_depth: int, budget: SizeBudget) -> bool:
+    """Check one level of nesting at a time, so that all loops run in C. Raises TooLarge."""
     level, items = [value], 0
     for _ in range(max_depth):
         types = list(map(type, level))
         found = set(types)
         if not found <= _PLAIN_TYPES:
             return False
+        children: list[Any] = []
+        for kind in found & _UNBOUNDED_TYPES:
+            values = level if len(found) == 1 else list(compress(level, map(is_, types, repeat(kind))))
+            if kind not in _CONTAINER_TYPES:
+                _spend_on_scalars(values, kind, budget)
+                continue
+            items += (count := sum(map(len, values)))
+            budget.spend(COST_PER_VALUE * count)
+            if items > MAX_ITEMS or (kind is dict and not _has_only_string_keys(values, budget)):
+                return False
+            children += chain.from_iterable(map(dict.values, values) if kind is dict else values)
         if found.isdisjoint(_CONTAINER_TYPES):
             return True
-        children: list[Any] = []
-        for kind in found & _CONTAINER_TYPES:
-            containers = list(compress(level, map(is_, types, repeat(kind))))
-            items += sum(map(len, containers))
-            if items > MAX_ITEMS or (kind is dict and not _has_only_string_keys(containers)):
-                return False
-            children += chain.from_iterable(map(dict.values, containers) if kind is dict else containers)
         level = children
     return False
 
 
-def _has_only_string_keys(dicts: list[dict[Any, Any]]) -> bool:
-    return set(map(type, chain.from_iterable(dicts))) <= {str}
+def _spend_on_scalars(values: list[Any], kind: type, budget: SizeBudget) -> None:
+    if kind is str:
+        budget.spend(sum(map(len, values)))
+    elif kind is int:
+        budget.spend(sum(map(int.bit_length, values)) // BITS_PER_DIGIT)
+    else:
+        for value in values:  # one at a time, because making a Decimal's string takes as long as it is
+            budget.spend(len(str(value)))
+
+
+def _has_only_string_keys(dicts: list[dict[Any, Any]], budget: SizeBudget) -> bool:
+    keys = list(chain.from_iterable(dicts))
+    if not set(map(type, keys)) <= {str}:
+        return False
+    budget.spend(sum(map(len, keys)))
+    return True
 
 
 logger = get_logger("jobs")
@@ -120,8 +148,9 @@ def encode_output(where: str, value: Any) -> str:
 
     Raises InvalidOutput as ``output_to_text`` does, and above ``BACKWAVE["MAX_OUTPUT"]`` bytes.
     """
-    text = value.text if type(value) is EncodedOutput else output_to_text(where, value)
-    return _check_size(text, f"The output of {where}", "MAX_OUTPUT", InvalidOutput)
+    max_bytes = conf.size_in_bytes("MAX_OUTPUT")
+    text = value.text if type(value) is EncodedOutput else output_to_text(where, value, max_bytes=max_bytes)
+    return _check_size(text, f"The output of {where}", "MAX_OUTPUT", InvalidOutput, max_bytes)
 
 
 def encode_mark_result(where: str, value: Any) -> str:
@@ -132,8 +161,11 @@ def encode_mark_result(where: str, value: Any) -> str:
 
 def encode_event(value: Any) -> str:
     """Encode an event's value as JSON, in the same way as an output. Raises InvalidEvent."""
+    max_bytes = conf.size_in_bytes("MAX_OUTPUT")
     try:
-        plain = to_plain_json(value, convert=True)
+        plain = to_plain_json(value, convert=True, budget=SizeBudget(max_bytes))
+    except TooLarge:
+        raise InvalidEvent(_far_too_large_message("The event's value", max_bytes)) from None
     except Exception as error:  # evaluating a lazy object runs project code, which may raise anything
         remedy = remedy_for(error, "Send JSON, such as a primary key.")
         raise InvalidEvent(f"{error} in the event's value. {remedy}") from error
@@ -145,21 +177,46 @@ def remedy_for(error: BaseException, otherwise: str) -> str:
     return error.remedy if isinstance(error, UnstorableText) else otherwise
 
 
-def output_to_text(where: str, value: Any, label: str = "the output") -> str:
-    """Encode a handler's output as ``DjangoJSONEncoder`` does, whatever its size. Raises InvalidOutput."""
+def output_to_text(where: str, value: Any, label: str = "the output", *, max_bytes: int | None = None) -> str:
+    """Encode a handler's output as ``DjangoJSONEncoder`` does. Raises InvalidOutput.
+
+    An output that is far above ``MAX_OUTPUT`` is refused here. The caller checks the exact size, and may
+    pass the setting's value as ``max_bytes``.
+    """
+    max_bytes = conf.size_in_bytes("MAX_OUTPUT") if max_bytes is None else max_bytes
     try:
-        text = _plain_encoder.encode_if_plain(value)
-        return escape_surrogates(text or encode_json(to_plain_json(value, convert=True, any_text=True)))
+        return escape_surrogates(
+            _plain_encoder.encode_if_plain(value, max_bytes)
+            or encode_json(to_plain_json(value, convert=True, any_text=True, budget=SizeBudget(max_bytes)))
+        )
+    except TooLarge:
+        raise InvalidOutput(_far_too_large_message(f"{label.capitalize()} of {where}", max_bytes)) from None
     except Exception as error:  # evaluating a lazy object runs project code, which may raise anything
         raise InvalidOutput(f"{error} in {label} of {where}. {_OUTPUT_REMEDY}") from error
 
 
-def to_plain_json(value: Any, depth: int = 0, *, convert: bool = False, any_text: bool = False) -> Any:
+def _far_too_large_message(what: str, max_bytes: int) -> str:
+    return f"{what} is far more than {max_bytes:,} bytes of JSON. {_size_remedy('MAX_OUTPUT')}"
+
+
+def _size_remedy(setting: str) -> str:
+    return f"Store the data elsewhere and hand over its key, or raise BACKWAVE[{setting!r}]."
+
+
+def to_plain_json(
+    value: Any,
+    depth: int = 0,
+    *,
+    convert: bool = False,
+    any_text: bool = False,
+    budget: SizeBudget | None = None,
+) -> Any:
     """Convert a value to plain JSON types. Containers are copied, and scalars are returned unchanged.
 
     ``convert``: also accept the types that ``DjangoJSONEncoder`` supports. ``any_text``: also accept NUL and
     lone surrogates. The caller must then pass the JSON text through ``escape_surrogates``.
     Raises ValueError or TypeError for other values. The message is a noun phrase, which callers extend.
+    Raises TooLarge once ``budget`` is used up.
     """
     kind = type(value)  # not isinstance(), which sees a lazy object as the type that it wraps
     if value is None or kind is bool:
@@ -167,33 +224,53 @@ def to_plain_json(value: Any, depth: int = 0, *, convert: bool = False, any_text
     if issubclass(kind, str):
         text = value
     elif issubclass(kind, int | float):
-        return _check_json_number(value)
+        return _check_json_number(value, budget)
     elif issubclass(kind, bytes):
         text = _decode_utf8(value)
     elif isinstance(value, Mapping | Sequence) and not isinstance(value, str | bytes):
-        return _container_to_json(value, depth, convert=convert, any_text=any_text)
+        return _container_to_json(value, depth, convert=convert, any_text=any_text, budget=budget)
     elif convert and isinstance(value, _STRINGIFIED_TYPES):
         text = _stringify(value)
     elif convert and issubclass(kind, LazyObject):
         # The isinstance() calls above have made the lazy object load its value, so ``_wrapped`` is set.
-        return to_plain_json(value._wrapped, depth, convert=True, any_text=any_text)
+        return to_plain_json(value._wrapped, depth, convert=True, any_text=any_text, budget=budget)
     else:
         raise TypeError(f"Unsupported type {kind.__qualname__} ({short_repr(value)})")
+    return _check_text(text, any_text, budget)
+
+
+def _check_text(text: str, any_text: bool, budget: SizeBudget | None) -> str:
+    if budget is not None:
+        budget.spend(len(text))
     return text if any_text else check_storable_string(text)
 
 
 def _container_to_json(
-    value: Mapping[Any, Any] | Sequence[Any], depth: int, *, convert: bool, any_text: bool
+    value: Mapping[Any, Any] | Sequence[Any],
+    depth: int,
+    *,
+    convert: bool,
+    any_text: bool,
+    budget: SizeBudget | None,
 ) -> Any:
     check_container_conversion(value)
     check_depth(depth)
+    if budget is not None:
+        try:
+            budget.spend(COST_PER_VALUE * len(value))
+        except OverflowError:  # from len() of a huge range
+            raise TooLarge from None
     if not isinstance(value, Mapping):
-        return [to_plain_json(item, depth + 1, convert=convert, any_text=any_text) for item in value]
-    name = stringify_key if convert else check_dict_key
-    plain = {
-        name(key, any_text=any_text): to_plain_json(item, depth + 1, convert=convert, any_text=any_text)
-        for key, item in value.items()
-    }
+        return [
+            to_plain_json(item, depth + 1, convert=convert, any_text=any_text, budget=budget)
+            for item in value
+        ]
+    name, plain = stringify_key if convert else check_dict_key, {}
+    for key, item in value.items():
+        text = name(key, any_text=any_text)
+        if budget is not None:
+            budget.spend(len(text))
+        plain[text] = to_plain_json(item, depth + 1, convert=convert, any_text=any_text, budget=budget)
     check_no_key_collision(plain, value)
     return plain
 
@@ -257,17 +334,6 @@ def stringify_key(key: Any, *, any_text: bool = False) -> str:
     return check_dict_key(plain, any_text=any_text)
 
 
-def short_repr(value: Any) -> str:
-    """Return a value's repr for a message, cut to 80 characters. Never raises."""
-    try:
-        text = repr(value)
-    except Exception:
-        return f"<{type(value).__qualname__}>"
-    if len(text) > 80:
-        text = mask_secrets(text)  # later, the part of a secret that the cut leaves wouldn't be recognized
-    return text if len(text) <= 80 else f"{text[:77]}..."
-
-
 def encode_within_limit(
     value: Any, what: str, setting: str, error_class: type[InvalidJob], max_bytes: int | None = None
 ) -> str:
@@ -289,8 +355,7 @@ def _check_size(
     size = len(text) if text.isascii() else len(text.encode())
     if size > (max_bytes := conf.size_in_bytes(setting) if max_bytes is None else max_bytes):
         raise error_class(
-            f"{what} is {size:,} bytes of JSON, more than {max_bytes:,}. Store the data elsewhere and "
-            f"hand over its key, or raise BACKWAVE[{setting!r}]."
+            f"{what} is {size:,} bytes of JSON, more than {max_bytes:,}. {_size_remedy(setting)}"
         )
     return text
 
@@ -307,10 +372,12 @@ def check_storable_string(value: str) -> str:
     return value
 
 
-def _check_json_number(value: float) -> float:
+def _check_json_number(value: float, budget: SizeBudget | None) -> float:
     if isinstance(value, int):
         if value.bit_length() > LARGEST_INTEGER_BITS:
             raise ValueError(f"Integer of {value.bit_length():,} bits (at most {LARGEST_INTEGER_BITS:,})")
+        if budget is not None:
+            budget.spend(value.bit_length() // BITS_PER_DIGIT)
     elif not math.isfinite(value):
         raise ValueError(f"Number that is not valid JSON ({short_repr(value)})")
     return value

@@ -1,0 +1,73 @@
+"""An error that quotes a secret reaches no log, mail, signal, span, error tracker or table in plain text."""
+
+import re
+import sys
+from importlib import import_module
+
+import pytest
+
+from django_backwave.client import registry
+from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker
+from tests.support.processes import run_command
+
+pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
+
+HANDLERS = "tests.integration.personal_data.reporting_handlers"
+
+#: Matches an error's message, also where JSON has escaped the placeholder's last characters.
+MASKED_ERROR = re.compile(r"([\w-]+) refused Secret\(")
+
+
+@pytest.fixture
+def handlers(own_registry, monkeypatch):
+    monkeypatch.setattr(registry._registry, "_tasks", {})  # other test modules use the same short names
+    module = import_module(HANDLERS)
+    yield module
+    module.job_retrying.disconnect(module.report_retry)
+    del sys.modules[HANDLERS]
+
+
+def drain():
+    return run_command(
+        "backwave_worker",
+        "--drain",
+        DJANGO_SETTINGS_MODULE="tests.integration.personal_data.reporting_settings",
+        BACKWAVE_TEST_KEYS=OLD_KEY,
+    )
+
+
+def reports(process, channel):
+    return "\n".join(line for line in process.lines if line.startswith(f"{channel}: "))
+
+
+def places_reported_in(process, channel):
+    return set(MASKED_ERROR.findall(reports(process, channel)))
+
+
+def test_each_error_is_reported_and_none_shows_the_secret(handlers):
+    tasks = [each for each in vars(handlers).values() if hasattr(each, "job_name")]
+    tasks.remove(handlers.fail_without_secret)
+    for task in tasks:
+        task.enqueue(MARKER)
+
+    process = drain()
+
+    assert [line[:300] for line in process.lines_with(MARKER)] == []
+    assert columns_with_marker() == set()
+    failed = {"handler", "cause", "coroutine", "runner", "step", "caught-step", "hook"}
+    assert places_reported_in(process, "log") == {task.job_name for task in tasks}
+    assert places_reported_in(process, "mail") == {task.job_name for task in tasks}
+    assert places_reported_in(process, "signal") == {"retry"}
+    assert places_reported_in(process, "span") >= failed
+    assert places_reported_in(process, "sentry") >= failed
+
+
+def test_attempt_without_a_secret_is_reported_with_its_class_and_frames(handlers):
+    handlers.fail_without_secret.enqueue()
+
+    process = drain()
+
+    assert "FailedWithSecret" not in str(process)
+    for channel in ("log", "mail", "span", "sentry"):
+        assert "LookupError" in reports(process, channel)
+        assert "fail_without_secret" in reports(process, channel)
