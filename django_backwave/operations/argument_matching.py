@@ -12,6 +12,7 @@ from django.db.models.lookups import Contains
 from django.utils.module_loading import import_string
 
 from django_backwave import add_ons, conf
+from django_backwave.base.reprs import short_repr
 from django_backwave.client import outbox
 from django_backwave.client.arguments import attributes, objects
 from django_backwave.client.arguments.encode import TagEncoder
@@ -20,8 +21,8 @@ from django_backwave.client.arguments.model_references import (
     database_to_fetch_from,
     root_model,
 )
+from django_backwave.client.arguments.payload import check_storable_string
 from django_backwave.client.arguments.type_tags import ENUM, OBJECT, ROW, Tagged, parse_payload
-from django_backwave.client.payload import check_storable_string, short_repr
 from django_backwave.core import celery
 from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.models import Job

@@ -3,9 +3,9 @@
 from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.client import discovery, lanes, limits, registry
 from django_backwave.client.name_checks import check_short_string
-from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.core.limiting.limit_routes import can_format_tenant
 from django_backwave.core.limiting.limits import LimitNumbers, LimitRule, lane_of, limit_of, tenant_of
@@ -20,10 +20,6 @@ logger = get_logger("names")
 
 #: How many of a limit's lanes are checked to decide whether the limit is still in use.
 MAX_CHECKED_LANES = 20
-
-#: The warning code for a tenant name that doesn't fit the limit's ``each`` format, so that no job can have
-#: it. The admin rejects such a name. ``set_limit()`` only warns, to stay compatible with release 0.2.0.
-IMPOSSIBLE_TENANT = "impossible_tenant"
 
 
 def resolve_limit_key(typed: str, each: str | None, using: str) -> str:
@@ -101,16 +97,20 @@ def log_warnings(key: str, notices: Iterable[LimitOverrideWarning]) -> None:
         logger.warning("action=%s limit=%s: %s", notice.action, key, notice.text)
 
 
-def override_warnings(key: str, using: str) -> Iterator[LimitOverrideWarning]:
-    """Yield the reasons why an override for this limit or tenant may have no effect."""
+def check_override(key: str, using: str) -> list[LimitOverrideWarning]:
+    """Return the reasons why an override for this limit or tenant may have no effect.
+
+    Raises InvalidJob if the tenant's name doesn't fit the limit's ``each`` format, so no job can have it.
+    """
     name, tenant = limit_of(key), tenant_of(key)
-    yield from unused_limit_warnings(key, using)
+    warnings = list(unused_limit_warnings(key, using))
     if tenant and not reads.is_known_tenant(name, tenant, using=using):
-        yield _unknown_tenant_warning(name, tenant, using)
+        _check_tenant_format(name, tenant)
+        warnings.append(LimitOverrideWarning("unknown_tenant", f"No job of {key!r} waits or has run lately."))
     if tenant and reads.limit_rows(using=using).filter(pk=name, set_at_once=0).exists():
-        yield LimitOverrideWarning(
-            "stopped_limit", f"The whole limit {name!r} is stopped, so no tenant starts jobs."
-        )
+        text = f"The whole limit {name!r} is stopped, so no tenant starts jobs."
+        warnings.append(LimitOverrideWarning("stopped_limit", text))
+    return warnings
 
 
 def unused_limit_warnings(key: str, using: str) -> Iterator[LimitOverrideWarning]:
@@ -136,8 +136,7 @@ def unused_limit_warnings(key: str, using: str) -> Iterator[LimitOverrideWarning
         yield LimitOverrideWarning("unused_limit", f"No job passes the limit {name!r} any more.{advice}")
 
 
-def _unknown_tenant_warning(name: str, tenant: str, using: str) -> LimitOverrideWarning:
-    """Return the warning for a tenant that has no jobs: either its name is impossible, or it is just idle."""
+def _check_tenant_format(name: str, tenant: str) -> None:
     formats = sorted(
         {
             each.each
@@ -147,11 +146,7 @@ def _unknown_tenant_warning(name: str, tenant: str, using: str) -> LimitOverride
         }
     )
     if formats and not any(can_format_tenant(each, tenant) for each in formats):
-        return LimitOverrideWarning(
-            IMPOSSIBLE_TENANT,
+        raise InvalidJob(
             f"The tenants of the limit {name!r} are written as {formats[0]!r}, with the job's arguments "
-            f"filled in, got {short_repr(tenant)}.",
+            f"filled in, got {short_repr(tenant)}."
         )
-    return LimitOverrideWarning(
-        "unknown_tenant", f"No job of {lane_of(name, tenant)!r} waits or has run lately."
-    )

@@ -14,6 +14,8 @@ from django_backwave.core.text.jsontext import decode_json
 from django_backwave.operations.argument_matching import ArgumentMatcher
 from django_backwave.operations.payload_scan import scan_columns
 
+_UNICODE_CHARSETS = ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
+
 
 def find_message_jobs(matcher: ArgumentMatcher, *, using: str) -> set[UUID]:
     """Return the ids of the jobs with a message whose body has one of the matcher's strings."""
@@ -29,16 +31,16 @@ def _scan_bodies(using: str) -> Iterator[tuple[UUID, str]]:
         with suppress(AttributeError, LookupError, TypeError, ValueError, RecursionError):
             [stored] = decode_json(payload)["args"]
             if name == PUBLISH:
-                yield from ((pk, _sent_body(Outbound(**each))) for each in stored)
+                yield from ((pk, text) for each in stored for text in _sent_texts(Outbound(**each)))
             else:
                 properties = decode_json(headers or "{}").get(PROPERTIES, {})
-                yield pk, _body_as_text(Message.from_stored(stored, properties))
+                yield from ((pk, text) for text in _possible_texts(Message.from_stored(stored, properties)))
 
 
-def _sent_body(message: Outbound) -> str:
+def _sent_texts(message: Outbound) -> list[str]:
     if not message.base64:
-        return str(message.body)  # it is compressed and encoded only when it is sent
-    return _body_as_text(
+        return [str(message.body)]  # it is compressed and encoded only when it is sent
+    return _possible_texts(
         Message(
             raw=b64decode(message.body),
             content_type=message.content_type,
@@ -48,11 +50,16 @@ def _sent_body(message: Outbound) -> str:
     )
 
 
-def _body_as_text(message: Message) -> str:
-    """Return a body without its compression. If it is not what its properties declare, read it as UTF-8."""
+def _possible_texts(message: Message) -> list[str]:
+    """Return a body as text. If it is not what its properties declare, return each way to read it.
+
+    Such a message stays as a dead letter, so an erasure must find it all the more.
+    """
     declared = content.parse_content_properties(message.content_type, message.content_encoding)
-    data = message.raw
     with suppress(ValueError):
-        data = message.unpacked
-        return content.decode_text(data, declared.charset)
-    return data.decode(errors="replace")
+        return [content.decode_text(message.unpacked, declared.charset)]
+    data = message.raw
+    for name in ("gzip", "deflate"):
+        with suppress(ValueError):
+            data = content.decompress(data, name)
+    return [data.decode(charset, errors="replace") for charset in _UNICODE_CHARSETS]

@@ -4,7 +4,9 @@ from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
 from django_backwave.core import bridge
 from django_backwave.core.text.user_input import TypedName, without_comma_lists
+from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
+from django_backwave.models import Job
 from django_backwave.store.reads import lookups
 
 logger = get_logger("names")
@@ -16,15 +18,10 @@ MAX_QUEUE_PRIORITY_PAIRS = 900
 
 def known_queues(using: str) -> set[str]:
     """Return the queues that have ready jobs, and those that workers, code or settings name."""
+    pairs = lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)
     workers = lookups.live_workers(using=using)
     served = (queue for worker in workers for queue in without_comma_lists(worker.queues or ()))
-    return {*queues_in_use(using), *served}
-
-
-def queues_in_use(using: str) -> set[str]:
-    """Return the queues that have ready jobs, and those that code or settings name."""
-    pairs = lookups.ready_queue_priorities(limit=MAX_QUEUE_PRIORITY_PAIRS, using=using)
-    return {*(queue for queue, _ in pairs), *declared_queues()}
+    return {*(queue for queue, _ in pairs), *declared_queues(), *served}
 
 
 def declared_queues() -> set[str]:
@@ -45,9 +42,34 @@ def known_names(using: str) -> set[str]:
     return {*registry.served_names(), *(name for worker in workers for name in worker.names)}
 
 
-def warn_if_unknown(name: TypedName, kind: str, advice: str = "check the spelling") -> str:
-    """Log a warning about an unknown queue, job name or state, and return the name."""
+def known_targets(kind: str, using: str) -> set[str]:
+    """Return the known queues if ``kind`` is "queue", and otherwise the known job names."""
+    return known_queues(using) if kind == "queue" else known_names(using)
+
+
+def check_pause_target(kind: str, target: TypedName, using: str) -> None:
+    """Raise InvalidJob if a pause would stop nothing, although it seems to.
+
+    An unknown queue passes, because a project may make the names of its queues from data.
+    """
+    if target.text == "*":
+        what = "queue" if kind == "queue" else "job name"
+        raise InvalidJob(f"Nothing was paused, because '*' is not a pattern. Pause each {what} by itself.")
+    if (
+        kind != "queue"
+        and not target.known
+        and not Job.objects.using(using).filter(name=target.text).exists()
+    ):
+        advice = f"Did you mean {target.nearest!r}?" if target.nearest else "Check the spelling."
+        raise InvalidJob(
+            f"Nothing was paused, because no handler, live worker or job has the name {target.text!r}. "
+            f"{advice} Pause a new job name after its code is deployed."
+        )
+
+
+def warn_if_unknown(name: TypedName, kind: str) -> str:
+    """Log a warning about an unknown queue or job name, and return the name."""
     if not name.known:
-        advice = f"did you mean {name.nearest!r}?" if name.nearest else advice
+        advice = f"did you mean {name.nearest!r}?" if name.nearest else "check the spelling"
         logger.warning("action=unknown_name kind=%s value=%s: %s", kind, name.text, advice)
     return name.text

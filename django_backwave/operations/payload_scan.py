@@ -1,6 +1,6 @@
 """Reads the payloads of a whole table of jobs, with bounded memory and short statements."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import batched
 from typing import Any
 from uuid import UUID
@@ -30,12 +30,17 @@ def scan_payloads(condition: Q, *, using: str) -> Iterator[tuple[UUID, str | Non
 
 def scan_columns(condition: Q, *columns: str, using: str) -> Iterator[Any]:
     """Yield a tuple for each matching job, with its id and these columns as they are stored."""
+    for page in _pages_by_id(Job.objects.using(using)):
+        yield from read_columns(page.filter(condition).values_list("pk", flat=True), *columns, using=using)
+
+
+def read_columns(job_ids: Iterable[UUID], *columns: str, using: str) -> Iterator[Any]:
+    """Yield a tuple for each of these jobs, with its id and these columns as they are stored."""
     # ``iterator()`` would not do: MySQL's drivers fetch all rows, and a pooler may have no cursors.
-    jobs = Job.objects.using(using)
-    rows = jobs.only(*columns).readable().values_list("pk", *map(Job.as_stored, columns))
-    for page in _pages_by_id(jobs):
-        for ids in batched(page.filter(condition).values_list("pk", flat=True), FETCH_SIZE):
-            yield from rows.filter(pk__in=ids)
+    jobs = Job.objects.using(using).only(*columns).readable()
+    rows = jobs.values_list("pk", *map(Job.as_stored, columns))
+    for ids in batched(job_ids, FETCH_SIZE):
+        yield from rows.filter(pk__in=ids)
 
 
 def _pages_by_id(jobs: QuerySet[Job]) -> Iterator[QuerySet[Job]]:

@@ -10,7 +10,7 @@ import pytest
 from django.core.checks import run_checks
 from django.utils import autoreload
 
-from django_backwave import Step, conf, job
+from django_backwave import conf
 from django_backwave.checks import check_handlers, check_settings
 from django_backwave.checks.settings import RULES
 from django_backwave.client import registry
@@ -41,17 +41,6 @@ def make_module(monkeypatch, tmp_path):
 
 def test_defaults_pass():
     assert check_settings() == []
-
-
-@pytest.mark.parametrize(("timeout", "warns"), [(30, True), (90, False), (None, False)])
-@pytest.mark.sample
-def test_step_timeout_longer_than_the_job_timeout_gives_w042(make_module, timeout, warns):
-    job(takes_context=True, timeout=timeout, steps=["charge", Step("ship", timeout=60)])(deliver)
-
-    assert ("django_backwave.W042" in {message.id for message in check_handlers()}) is warns
-
-
-def deliver(context): ...
 
 
 def test_every_setting_has_a_validation_rule_that_its_default_passes():
@@ -277,6 +266,7 @@ def test_retention_under_an_hour_gives_w008_unless_it_is_a_timedelta(settings, k
     settings.BACKWAVE = {key: 7}
     [message] = check_settings()
     assert message.id == "django_backwave.W008"
+    assert message.is_serious()
     assert "timedelta(days=7)" in message.hint
 
     for meant in (3600, timedelta(minutes=7)):

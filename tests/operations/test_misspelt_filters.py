@@ -52,18 +52,21 @@ def test_unmatched_error_tag_or_lane_filter_logs_no_warning(caplog, absent):
 
 
 @pytest.mark.parametrize(
-    ("operation", "state", "advice"),
-    [
-        (operations.requeue_matching, JobState.SUCCEEDED, "can be requeued"),
-        (operations.cancel_matching, JobState.DEAD_LETTERED, "discard_matching()"),
-    ],
+    ("operation", "state"),
+    [(operations.requeue_matching, JobState.SUCCEEDED), (operations.cancel_matching, JobState.DEAD_LETTERED)],
 )
-def test_a_state_that_can_never_match_gets_a_warning(caplog, operation, state, advice):
+def test_a_state_that_can_never_match_changes_nothing(caplog, operation, state):
     assert not operation(state=state).counts
 
-    [line] = logged_name_warnings(caplog)
-    assert line.startswith(f"action=unknown_name kind=state value={state.name}: ")
-    assert advice in line
+    assert logged_name_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("operation", [operations.requeue_matching, operations.discard_matching])
+def test_scan_by_finish_time_refuses_a_job_id_as_its_cursor(operation):
+    dead = Job.objects.filter(state=JobState.DEAD_LETTERED).first()
+
+    with pytest.raises(ValueError, match="got the job id"):
+        operation(state=JobState.DEAD_LETTERED, before=dead.pk)
 
 
 def test_zero_slices_requeues_nothing_and_returns_a_cursor_to_continue():

@@ -13,7 +13,7 @@ from django.conf import settings
 from django_backwave import system
 from django_backwave.base.timestamps import to_project_datetime
 
-#: A type follows "as", and not a colon, because earlier releases would pass the word "date" as a format.
+#: A type follows "as", and not a colon, because whatever follows a colon is a ``strftime`` format.
 OCCURRENCE_SYNTAX = re.compile(r"\w+(:.*%.*| as date| as datetime)?")
 
 

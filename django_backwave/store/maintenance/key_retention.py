@@ -2,10 +2,8 @@
 
 from collections.abc import Collection
 from datetime import datetime
-from itertools import batched
 from uuid import UUID
 
-from django.db import connections
 from django.db.models import Exists, OuterRef, Q
 
 from django_backwave.core.states import TERMINAL
@@ -17,6 +15,7 @@ from django_backwave.store.database.locking import (
     skip_locked,
     write_transaction,
 )
+from django_backwave.store.enqueue.unique.key_rows import delete_keys
 from django_backwave.store.maintenance import retention
 
 
@@ -77,16 +76,9 @@ def _prune_key_batch(old: Q, order: str, limit: int, using: str) -> list[UUID]:
     with write_transaction(using):
         ids = list(skip_locked(keys[:limit], using=using).values_list("pk", flat=True))
         if ids:
-            _delete_keys(ids, using)
+            delete_keys(ids, using)
             failpoint("forget: keys deleted")
     return ids
-
-
-def _delete_keys(ids: list[UUID], using: str) -> None:
-    # On MySQL, delete one by one: for several ids it may scan a small table, and wait for every locked row.
-    size = 1 if connections[using].vendor == "mysql" else len(ids)
-    for batch in batched(ids, size):
-        Key.objects.using(using).filter(pk__in=batch).delete()
 
 
 def keys_without_jobs(old: Q, using: str) -> Readable[Key]:

@@ -1,7 +1,7 @@
 """Discards dead letters that an operator has dealt with in another way.
 
-A discarded job is CANCELLED, so it no longer counts as a dead letter, and workers of earlier releases can
-handle it. Only its cause distinguishes it from other cancelled jobs.
+A discarded job is CANCELLED, so it no longer counts as a dead letter. Only its cause distinguishes it from
+other cancelled jobs.
 """
 
 from collections.abc import Collection, Iterable
@@ -10,7 +10,6 @@ from uuid import UUID
 
 from django.db.models import Q
 
-from django_backwave import mistakes
 from django_backwave.core.actions import DiscardResult
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.states import GIVEN_UP
@@ -19,7 +18,7 @@ from django_backwave.store import sequences
 from django_backwave.store.common.end_columns import columns_for_discard
 from django_backwave.store.database import clock
 from django_backwave.store.database.failpoint import failpoint
-from django_backwave.store.latches import add, queries
+from django_backwave.store.latches import add
 from django_backwave.store.operate import locks
 from django_backwave.store.operate.actions import (
     lock_states_and_sequences,
@@ -42,12 +41,10 @@ def discard(
     """Make dead-lettered and quarantined jobs CANCELLED, and return the result for each job that exists.
 
     Other jobs don't change, nor do those that are no longer ``matching``. The next sweep treats the children
-    as after a success if ``done`` is true, and otherwise as after a cancel. ``done=None`` also warns if that
-    cancels a child. Joins the caller's transaction, and records an Action even without an ``actor``.
+    as after a success if ``done`` is true, and otherwise as after a cancel. Joins the caller's transaction,
+    and records an Action even without an ``actor``.
     """
     ids = list(job_ids)
-    if done is None:
-        _warn_of_children(ids, using)
     with lock_with_descendants(ids, using=using, now=now) if done else locks.lock_jobs(ids, using=using):
         states, sequence_names = lock_states_and_sequences(ids, using, matching)
         to_discard = {job_id for job_id, state in states.items() if state in among}
@@ -69,14 +66,3 @@ def discard(
     return {
         id: DiscardResult.DISCARDED if id in to_discard else DiscardResult.NOT_DISCARDABLE for id in states
     }
-
-
-def _warn_of_children(job_ids: list[UUID], using: str) -> None:
-    dead = queries.jobs_by_id(job_ids, using).filter(state__in=GIVEN_UP)
-    for pk, name in queries.with_waiting_children(dead).values_list("pk", "name")[:1]:
-        text = (
-            f"The discard of the job {pk} of {name} cancels the jobs that wait for it. If its work was done "
-            "by hand, requeue them and use Run now. Next time give done=True, so that they run, or else "
-            "done=False."
-        )
-        mistakes.warn("discard_cancels_children", name, text, about=pk)

@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from django_backwave import mistakes, schedules
-from django_backwave.exceptions import InvalidSchedule, LikelyMistake
-from django_backwave.features.schedules.schedule import repeated_key_warning
+from django_backwave import schedules
+from django_backwave.exceptions import InvalidSchedule
+from django_backwave.features.schedules.schedule import describe_repeated_key
 from django_backwave.models import Schedule
 from django_backwave.testing import run_schedules
 from tests.docs.code_blocks import DOCS, code_blocks
@@ -235,57 +235,12 @@ def test_manuals_end_from_a_count_gives_that_many_jobs(clock, settings):
     assert len(run_schedules("box-7", until=500 * DAY, run=True)) == 12
 
 
-def test_declared_start_of_now_warns_but_a_typed_time_that_has_just_come_does_not(clock):
-    clock.advance(seconds=20)
-    declare_schedule(DAY, start=datetime(2026, 3, 1, 12))
-
-    with pytest.warns(LikelyMistake, match="'tick' is the current date or time"):
-        declare_schedule(DAY, start=clock.utc_now("default"))
-
-
-def test_put_warns_when_it_moves_the_start_with_the_date(clock):
-    for _ in range(2):
-        store_schedule(7 * DAY, start=clock.utc_now("default").date())
-    clock.advance(DAY)
-
-    with pytest.warns(LikelyMistake, match="may never come"):
-        store_schedule(7 * DAY, start=clock.utc_now("default").date())
-
-
 @pytest.mark.parametrize("later", [HOUR, DAY, 3 * DAY])
-def test_put_may_reset_the_start_to_now_without_a_warning(later, clock):
+def test_put_may_reset_the_start_to_now(later, clock):
     store_schedule(7 * DAY, start=clock.utc_now("default"))
     clock.advance(later)
 
     assert store_schedule(7 * DAY, start=clock.utc_now("default"))
-
-
-def test_renewal_or_another_interval_may_start_now_without_a_warning(clock):
-    store_schedule(7 * DAY, start=march(1), end=march(1))
-    for interval in (7 * DAY, 30 * DAY):
-        clock.advance(DAY)
-        assert store_schedule(interval, start=clock.utc_now("default"))
-
-
-@pytest.mark.parametrize(
-    ("when", "first_start", "is_reported"),
-    [
-        (7 * DAY, march(1), True),
-        (7 * DAY, march(2), False),
-        (7 * DAY, march(5), False),
-        (AT_NINE, march(1), False),
-    ],
-)
-def test_worker_reports_a_start_of_today_only_once_it_has_shifted_the_times(
-    when, first_start, is_reported, clock
-):
-    with mock.patch.object(mistakes, "logged", set()) as logged:
-        for start in (first_start, march(2)):
-            declare_schedule(when, start=start)
-            start_scheduler()
-            clock.advance(DAY)
-
-    assert (("moving_start", "tick", None) in logged) == is_reported
 
 
 @pytest.mark.parametrize(
@@ -304,4 +259,4 @@ def test_worker_reports_a_start_of_today_only_once_it_has_shifted_the_times(
 def test_key_counts_as_repeating_only_before_the_end(pattern, start, end, repeats):
     declared = declare_task_schedule(daily, AT_NINE, occurrence=f"day:{pattern}", start=start, end=end)
 
-    assert bool(repeated_key_warning(declared)) == repeats
+    assert bool(describe_repeated_key(declared)) == repeats

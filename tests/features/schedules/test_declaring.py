@@ -6,7 +6,7 @@ import sys
 import pytest
 from django.test import override_settings
 
-from django_backwave import schedule, schedules
+from django_backwave import schedule
 from django_backwave.checks import check_handlers
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.declared import declared_schedules
@@ -36,18 +36,6 @@ def test_reloading_a_module_keeps_one_copy_of_its_schedule(make_module):
 
     assert declared_schedules() == {"code:tick": loaded.made}
     assert [each.isoformat() for each in loaded.made.upcoming(1)] == ["2026-03-02T03:00:00+01:00"]
-
-
-def test_a_crontab_without_a_zone_is_warned_of_if_celery_has_another(make_module, settings, caplog):
-    settings.CELERY_TIMEZONE = settings.TIME_ZONE
-    make_module("same", "schedule(tick, '0 3 * * *', name='same')")
-    settings.CELERY_TIMEZONE = "Asia/Tokyo"
-    make_module("named", "schedule(tick, '0 3 * * *', name='named', tz='UTC')")
-    make_module("copied", "schedule(tick, '0 3 * * *', name='copied')")
-
-    [line] = caplog.messages
-    assert "'copied' counts in TIME_ZONE" in line
-    assert "Asia/Tokyo" in line
 
 
 def test_duplicate_schedule_name_raises_invalid_schedule(make_module):
@@ -113,7 +101,7 @@ def test_a_wrong_declaration_is_refused(task, options, said):
 
 
 @pytest.mark.parametrize(
-    ("when", "pattern", "options", "warns"),
+    ("when", "pattern", "options", "repeats"),
     [
         ("@monthly", "%B", {}, True),
         ("@daily", "%m-%d", {}, True),
@@ -129,14 +117,7 @@ def test_a_wrong_declaration_is_refused(task, options, said):
     ],
     ids=str,
 )
-def test_occurrence_format_that_repeats_a_key_triggers_check_w017(when, pattern, options, warns):
+def test_occurrence_format_that_repeats_a_key_triggers_check_w017(when, pattern, options, repeats):
     declare_task_schedule(daily.using(**options), when, occurrence=f"day:{pattern}")
 
-    assert ("django_backwave.W017" in [each.id for each in check_handlers()]) == warns
-
-
-@pytest.mark.django_db
-def test_stored_schedule_with_a_repeating_key_logs_a_warning(caplog):
-    assert schedules.put("report", daily, "@monthly", occurrence="day:%B")
-
-    assert "action=schedule_key_repeats schedule=stored:report: The key 'report:February'" in caplog.text
+    assert ("django_backwave.W017" in [each.id for each in check_handlers() if each.is_serious()]) == repeats

@@ -30,14 +30,14 @@ MINUTE = timedelta(minutes=1)
 class SchedulerHost:
     """A worker that announces itself, with the schedules that are declared now."""
 
-    def __init__(self, name, *, tells=True):
-        self.name, self.tells, self.declared, self.told = name, tells, declarations.declared_schedules(), []
+    def __init__(self, name):
+        self.name, self.declared, self.told = name, declarations.declared_schedules(), []
         self.timetable = SchedulePoller(self.declared, using="default")
         self.announce()
         self.look()
 
     def announce(self):
-        rules = {id: each.rule.text for id, each in self.declared.items()} if self.tells else None
+        rules = {id: each.rule.text for id, each in self.declared.items()}
         register_live_worker(self.name, schedules=list(self.declared), rules=rules, now=None)
 
     def look(self):
@@ -124,15 +124,6 @@ def test_disputed_since_starts_anew_with_each_deploy(clock):
     start_host("third", "0 5 * * *")
 
     assert Schedule.objects.values_list("rule", "disputed_since").get() == ("0 5 * * * UTC", clock.now)
-
-
-def test_rule_of_a_previous_release_worker_can_win_a_conflict(clock):
-    new = start_host("new", "0 3 * * *")
-    declare_schedule("20 3 * * *")
-    old = SchedulerHost("old", tells=False)
-    run_hosts_for(clock, DAY, new, old, step=HOUR)
-
-    assert enqueued_occurrences() == ["02 03:20"]
 
 
 def test_occurrence_is_formatted_in_the_time_zone_of_the_winning_rule(clock):
@@ -304,12 +295,12 @@ def test_pauses_and_resumes_follow_a_roll_back_and_a_second_deploy(clock):
     assert enqueued_occurrences() == ["01 14:00"]
 
 
-def test_renamed_schedule_skips_an_occurrence_that_a_0_2_0_worker_enqueued(clock):
+def test_renamed_schedule_skips_an_occurrence_that_was_enqueued_under_its_former_name(clock):
     start_host("old", "@hourly").stop()
     new = start_host_with_renamed_schedule()
     clock.advance(HOUR)
     Schedule.objects.filter(pk="code:tick").update(done_until=clock.now)  # it has enqueued for 13:00
-    register_live_worker("0.2.0", schedules=["code:tick"], now=None)
+    register_live_worker("other", schedules=["code:tick"], now=None)
     new.look()
 
     assert enqueued_occurrences() == []

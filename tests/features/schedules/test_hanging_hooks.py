@@ -105,7 +105,7 @@ def test_schedules_with_slow_hooks_are_enqueued_one_per_poll(clock, monkeypatch)
             clock.advance(0.8 * SECOND)
 
     for number in range(30):
-        schedules.put(f"s{number}", daily, "@hourly", occurrence=f"day:{number}-%H")
+        schedules.put(f"s{number}", daily, "@hourly", occurrence=f"day:{number}-%Y%m%d%H")
     declare_schedule(2 * SECOND, occurrence="at:%M:%S")
     worker = start_scheduler(builds=JobBuildTracker(lambda: clock.now.timestamp()))
     clock.advance(HOUR)

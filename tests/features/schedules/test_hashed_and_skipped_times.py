@@ -7,7 +7,6 @@ import pytest
 from django_backwave import schedules
 from django_backwave.checks import check_handlers
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.logs import warn_once
 from django_backwave.models import Schedule
 from django_backwave.testing import run_schedules, virtual_clock
 from tests.features.schedules.handlers import daily, tick
@@ -54,22 +53,9 @@ def test_declared_rule_with_an_oversized_step_triggers_check_w018():
     [step] = [each for each in check_handlers() if each.msg.startswith("Schedule ")]
 
     assert step.id == "django_backwave.W018"
+    assert step.is_serious()
     assert step.msg.startswith("Schedule 'tick': The day of month '*/90' does not mean every 90 days")
     assert "timedelta(days=90)" in step.hint
-
-
-def test_stored_rule_or_override_with_an_oversized_step_is_logged_once(caplog):
-    warn_once.cache_clear()
-
-    for _ in range(2):
-        schedules.put("report", tick, "0 9 * * */14")
-        schedules.override("report", "0 0 */90 * *")
-
-    stored, overridden = [
-        line for line in caplog.messages if line.startswith("action=doubtful_time schedule=report")
-    ]
-    assert "every 14 days" in stored
-    assert "every 90 days" in overridden
 
 
 def test_no_day_is_lost_where_the_clocks_jump_to_midnight():

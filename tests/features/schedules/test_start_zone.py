@@ -1,85 +1,83 @@
-"""The warning for a start whose zone a schedule won't follow. The clock starts on 1 March 2026 at noon."""
+"""Which time zone an interval follows if it has a start and no ``tz``."""
 
-from datetime import UTC, date, datetime, timedelta, timezone
-from unittest import mock
+from datetime import UTC, datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
 
 import pytest
-from django import forms
-from django.db import connections
-from django.utils.timezone import override
 
 from django_backwave import schedules
-from django_backwave.exceptions import LikelyMistake
+from django_backwave.models import Schedule
 from tests.features.schedules.handlers import tick
-from tests.features.schedules.support import DAY, HOUR, declare_schedule
+from tests.features.schedules.support import (
+    DAY,
+    declare_schedule,
+    enqueued_occurrences,
+    run_schedulers_for,
+    start_scheduler,
+)
 
 pytestmark = [
     pytest.mark.django_db,
     pytest.mark.usefixtures("clock"),
     pytest.mark.extra_on("postgres", "mysql"),
-    pytest.mark.filterwarnings("error::django_backwave.exceptions.LikelyMistake"),
 ]
 
+#: Berlin's clocks go forward on 29 March.
 NINE_IN_BERLIN = datetime(2026, 3, 16, 9, tzinfo=ZoneInfo("Europe/Berlin"))
 
 
+@pytest.fixture(autouse=True)
+def _project_in_tokyo(clock, settings):
+    settings.TIME_ZONE = "Asia/Tokyo"
+
+
 def put_schedule(when, **options):
-    return schedules.put("tick", tick, when, occurrence="at", kwargs={"who": "tick"}, **options)
+    return schedules.put(
+        "tick", tick, when, occurrence="at:%d %H:%M", kwargs={"who": "tick"}, overlap=True, **options
+    )
 
 
 @pytest.mark.parametrize("define", [declare_schedule, put_schedule])
-def test_the_warning_names_the_first_shifted_occurrence(define, settings):
-    settings.TIME_ZONE = "UTC"
+def test_an_interval_keeps_the_time_of_day_of_its_start(define, clock):
+    define(14 * DAY, start=NINE_IN_BERLIN)
 
-    with pytest.warns(LikelyMistake, match="on 2026-03-30 it comes due at 10:00.*tz='Europe/Berlin'"):
-        define(14 * DAY, start=NINE_IN_BERLIN)
+    run_schedulers_for(clock, 30 * DAY, start_scheduler())
 
-
-def test_a_start_of_years_ago_warns_about_the_coming_year(settings):
-    settings.TIME_ZONE = "UTC"
-
-    with pytest.warns(LikelyMistake, match="on 2026-03-29"):
-        put_schedule(DAY, start=NINE_IN_BERLIN.replace(year=2020))
+    assert enqueued_occurrences() == ["16 09:00", "30 09:00"]
 
 
-HARMLESS = {
-    "tz is given": ("UTC", DAY, {"start": NINE_IN_BERLIN, "tz": "UTC"}),
-    "no whole days": ("UTC", 36 * HOUR, {"start": NINE_IN_BERLIN}),
-    "crontab": ("UTC", "0 9 * * *", {"start": NINE_IN_BERLIN}),
-    "ends before the clocks change": ("UTC", DAY, {"start": NINE_IN_BERLIN, "end": date(2026, 3, 28)}),
-    "always in winter": ("UTC", 364 * DAY, {"start": NINE_IN_BERLIN}),
-    "no daylight saving": ("UTC", DAY, {"start": NINE_IN_BERLIN.replace(tzinfo=ZoneInfo("Asia/Tokyo"))}),
-    "same clock changes": ("Europe/Paris", DAY, {"start": NINE_IN_BERLIN}),
-    "skipped in both zones": ("Europe/Paris", DAY, {"start": NINE_IN_BERLIN.replace(hour=2, minute=30)}),
-    "microseconds": ("Europe/Paris", DAY, {"start": NINE_IN_BERLIN.replace(microsecond=7)}),
-    "UTC": ("Europe/Berlin", DAY, {"start": NINE_IN_BERLIN.astimezone(UTC)}),
-    "UTC by name": ("Europe/Berlin", DAY, {"start": NINE_IN_BERLIN.astimezone(ZoneInfo("Etc/UTC"))}),
-    "offset": ("Europe/Berlin", DAY, {"start": NINE_IN_BERLIN.astimezone(timezone(timedelta(hours=1)))}),
-    "naive": ("Europe/Berlin", DAY, {"start": NINE_IN_BERLIN.replace(tzinfo=None)}),
-    "date": ("Europe/Berlin", DAY, {"start": NINE_IN_BERLIN.date()}),
-}
+def test_tz_wins_over_the_zone_of_the_start():
+    _, second = schedules.upcoming(14 * DAY, start=NINE_IN_BERLIN, tz="UTC", count=2)
+
+    assert second.isoformat() == "2026-03-30T08:00:00+00:00"
 
 
-@pytest.mark.parametrize("case", HARMLESS)
-def test_a_harmless_start_does_not_warn(case, settings):
-    settings.TIME_ZONE, when, options = HARMLESS[case]
+@pytest.mark.parametrize(
+    "start",
+    [
+        pytest.param(NINE_IN_BERLIN.astimezone(UTC), id="UTC"),
+        pytest.param(NINE_IN_BERLIN.astimezone(ZoneInfo("Etc/UTC")), id="UTC by name"),
+        pytest.param(NINE_IN_BERLIN.astimezone(timezone(timedelta(hours=1))), id="offset"),
+        pytest.param(NINE_IN_BERLIN.replace(tzinfo=None), id="naive"),
+        pytest.param(NINE_IN_BERLIN.date(), id="date"),
+    ],
+)
+def test_a_start_without_a_named_zone_counts_in_the_projects_zone(start):
+    [first] = schedules.upcoming(DAY, start=start, count=1)
 
-    assert put_schedule(when, **options)
+    assert first.tzinfo == ZoneInfo("Asia/Tokyo")
 
 
-def test_the_zone_in_which_a_database_returns_fields_does_not_warn(settings):
-    settings.TIME_ZONE = "UTC"
+def test_a_crontab_ignores_the_zone_of_its_start():
+    [first] = schedules.upcoming("0 9 * * *", start=NINE_IN_BERLIN, count=1)
 
-    with mock.patch.dict(connections.settings, legacy={"TIME_ZONE": "Europe/Berlin"}):
-        assert declare_schedule(DAY, start=NINE_IN_BERLIN)
+    assert first.isoformat() == "2026-03-17T09:00:00+09:00"
 
 
-def test_a_value_fresh_from_a_form_does_not_warn(settings):
-    settings.TIME_ZONE = "UTC"
+def test_a_stored_rule_keeps_its_zone_until_the_next_put(clock):
+    put_schedule(14 * DAY, start=NINE_IN_BERLIN, tz="Asia/Tokyo")
+    run_schedulers_for(clock, 30 * DAY, start_scheduler())
+    assert enqueued_occurrences() == ["16 17:00", "30 17:00"]
 
-    with override("Europe/Berlin"):
-        start = forms.DateTimeField().clean("2026-03-16 09:00")
-
-        assert start.tzinfo == NINE_IN_BERLIN.tzinfo
-        assert put_schedule(DAY, start=start)
+    assert put_schedule(14 * DAY, start=NINE_IN_BERLIN)
+    assert "Europe/Berlin" in Schedule.objects.get().rule

@@ -46,6 +46,14 @@ def test_a_running_worker_follows_put_and_remove(clock):
     assert enqueued_occurrences() == ["01 13:00", "01 14:00"]
 
 
+def test_declared_lists_the_schedules_of_the_code_without_a_query(django_assert_num_queries):
+    put_schedule()
+    second, first = (declare_schedule("@daily", name=name) for name in ("second", "first"))
+
+    with django_assert_num_queries(0):
+        assert schedules.declared() == [first, second]
+
+
 def test_put_updates_an_outdated_job_name():
     put_schedule()
     Schedule.objects.update(job_name="former")

@@ -4,3 +4,4 @@ from tests.worker.settings import *  # noqa: F403
 from tests.worker.settings import BACKWAVE
 
 BACKWAVE["SHARDS"] = ["default", "other"]
+SILENCED_SYSTEM_CHECKS = ["django_backwave.W036"]  # only jobs are sharded

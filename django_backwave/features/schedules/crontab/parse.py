@@ -70,7 +70,7 @@ def normalize_crontab(typed: str, name: str | None) -> str:
                 "*, a list (1,3), a range (1-5), a step (*/2), H or H(1-5)."
             )
         # Reject a step that is larger than its field, such as "*/90" for minutes. In a plain day, month or
-        # weekday field it only gets a warning (see ``rule_warnings``), because earlier releases accepted it.
+        # weekday field it must parse, because stored rules may have it. ``refusals.py`` refuses new ones.
         if field in (_MINUTE, _HOUR) or plain[position] != text:
             for problem in _describe_oversized_step(text, field):
                 raise InvalidSchedule(" ".join(problem))

@@ -4,6 +4,7 @@ The error for an unknown name suggests no similar name, because that zone might 
 """
 
 from contextlib import suppress
+from datetime import datetime
 from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -24,6 +25,14 @@ def find_zone(tz: object) -> ZoneInfo:
         return ZoneInfo(zones[name.lower()])
     advice = _ZONE_NAME_ADVICE if zones else "This system has none: pip install tzdata."
     raise InvalidSchedule(f"There is no time zone {tz!r:.80}. {advice}")
+
+
+def named_zone_of(value: object) -> str | None:
+    """Return the name of a datetime's zone. None for UTC and fixed offsets, which only give an instant."""
+    zone = value.tzinfo if isinstance(value, datetime) else None
+    if zone is None or zone.utcoffset(None) is not None:  # only UTC and fixed offsets need no date
+        return None
+    return getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, or pytz
 
 
 @cache

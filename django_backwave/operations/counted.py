@@ -1,0 +1,179 @@
+"""A change by filter that somebody confirms: count the jobs first, and then change only those.
+
+A count keeps the ids of its jobs. The change checks the filter again under each job's lock. So a job that has
+entered the selection since the count is not touched, and neither is one that has left it.
+
+This module needs the models, so ``operations`` doesn't import it.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from enum import Enum
+from functools import partial
+from itertools import batched
+from typing import Any, Literal
+from uuid import UUID
+
+from django.db.models import Q
+
+from django_backwave.client.name_checks import check_discard_done_flag, check_operator_note
+from django_backwave.client.notes import Tag
+from django_backwave.core.states import PENDING, JobState
+from django_backwave.monitoring.reads import cascades
+from django_backwave.operations import conditions
+from django_backwave.store.operate import actions, bulk, change_jobs, discard, refusals
+
+type Verb = Literal["cancel", "requeue", "discard", "run_now"]
+
+_REFUSAL_PREDICTORS: dict[Verb, Callable[..., Mapping[UUID, Enum]]] = {
+    "requeue": refusals.predict_for_requeue,
+    "run_now": refusals.predict_for_run_now,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """The jobs that match ``where``, and that the verb can change. ``states``: those in the filter."""
+
+    verb: Verb
+    where: Q
+    states: Collection[JobState] = ()
+    using: str
+    only: bulk.IdFilter = list
+
+    def count(
+        self, *, start: UUID | None = None, limit: int | None = None, max_scans: int | None = None
+    ) -> "CountedJobs":
+        """Find the jobs from the cursor ``start`` on, up to about ``limit`` jobs or ``max_scans`` batches."""
+        if start is None and self.takes_ended_jobs:
+            start = bulk.initial_requeue_cursor(using=self.using)
+        found: dict[UUID, None] = {}
+        cursor, scans = start, 0
+        while True:
+            ids, end = self._next_batch(cursor)
+            found |= dict.fromkeys(self.only(ids))
+            # A batch has no bound if its jobs belong together. The next count finds the rest of it again.
+            if limit is not None and cursor is not None and len(found) > 2 * limit:
+                return self._counted(list(found)[:limit], start, cursor)
+            cursor, scans = end, scans + 1
+            if cursor is None or scans == max_scans or (limit is not None and len(found) >= limit):
+                return self._counted(list(found), start, cursor)
+
+    def _counted(self, found: list[UUID], start: UUID | None, rest: UUID | None) -> "CountedJobs":
+        predict = _REFUSAL_PREDICTORS.get(self.verb)
+        left_out = predict(found, using=self.using) if predict else {}
+        job_ids = [job_id for job_id in found if job_id not in left_out]
+        return CountedJobs(selection=self, job_ids=job_ids, left_out=left_out, start=start, rest=rest)
+
+    @property
+    def takes_ended_jobs(self) -> bool:
+        """Whether the verb is for jobs that have ended."""
+        return self.verb in ("requeue", "discard")
+
+    @property
+    def condition(self) -> Q:
+        """The filter, together with the states that the verb accepts."""
+        match self.verb:
+            case "cancel":
+                return self.where & bulk.CANCELLABLE
+            case "run_now":
+                return self.where & Q(state__in=sorted(PENDING))
+            case "requeue":
+                return self.where & bulk.requeueable(self.states)
+        return self.where
+
+    def _next_batch(self, cursor: UUID | None) -> bulk.Batch:
+        match self.verb:
+            case "requeue":
+                return bulk.next_batch_to_requeue(self.condition, cursor, self.using, states=self.states)
+            case "discard":
+                return bulk.next_batch_to_discard(self.condition, cursor, self.using, states=self.states)
+        return bulk.next_batch_by_id(self.condition, cursor, self.using)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CountedJobs:
+    """The jobs that a count has found, in the order in which they are changed.
+
+    ``start`` is the cursor at which the count began. ``rest`` is the cursor for the next count, or None if
+    this one has reached the end. ``left_out`` has the jobs that match but can't be changed, with the reasons.
+    """
+
+    selection: Selection
+    job_ids: list[UUID]
+    left_out: Mapping[UUID, Enum] = field(default_factory=dict)
+    start: UUID | None
+    rest: UUID | None
+
+    def count_descendants(self) -> cascades.DescendantCount:
+        """Count the other jobs that a cancel or a discard would cancel, or that a requeue would restore."""
+        counters: dict[Verb, Callable[..., cascades.DescendantCount]] = {
+            "cancel": cascades.count_cancelled_by_cancel,
+            "discard": cascades.count_cancelled_by_discard,
+            "requeue": cascades.count_restored_by_requeue,
+        }
+        count = counters.get(self.selection.verb)
+        return count(self.job_ids, using=self.selection.using) if count else cascades.DescendantCount(0)
+
+    def change(self, *, actor: str, **options: Any) -> dict[UUID, Enum]:
+        """Change the jobs, and return their results. A job that no longer matches has none.
+
+        A requeue takes the options ``reset_failures`` and ``spare_outdated``, and its results include the
+        descendants. A discard takes ``note`` and ``done``.
+        """
+        results: dict[UUID, Enum] = {}
+        for batch_results in self.change_in_batches(actor=actor, **options):
+            results |= batch_results
+        return results
+
+    def change_in_batches(self, *, actor: str, **options: Any) -> Iterator[Mapping[UUID, Enum]]:
+        """Like ``change``, but yield the results of each transaction."""
+        selection, matching = self.selection, self.selection.condition
+        if selection.takes_ended_jobs and self.start is not None:
+            # Spare a job that was requeued after the count and has failed again: nobody saw that failure.
+            matching &= bulk.ended_before(self.start)
+        change = partial(_STORE_FUNCTIONS[selection.verb], matching=matching, using=selection.using)
+        for batch in batched(self.job_ids, bulk.BATCH_SIZE):
+            yield change(batch, actor=actor, **options)
+
+
+def _discard(job_ids: Collection[UUID], *, note: str = "", done: bool | None = None, **how: Any) -> Any:
+    return discard.discard(job_ids, note=check_operator_note(note), done=check_discard_done_flag(done), **how)
+
+
+_STORE_FUNCTIONS: dict[Verb, Callable[..., Mapping[UUID, Enum]]] = {
+    "cancel": actions.cancel,
+    "requeue": partial(actions.requeue, spare_expired=True),
+    "discard": _discard,
+    "run_now": change_jobs.run_now,
+}
+
+
+def count_matching(
+    verb: Verb,
+    *,
+    queue: str | None = None,
+    name: str | None = None,
+    state: JobState | Collection[JobState] | None = None,
+    enqueued_before: datetime | None = None,
+    tag: Tag | None = None,
+    lane: str | None = None,
+    sequence: str | None = None,
+    error: str | None = None,
+    using: str,
+) -> CountedJobs:
+    """Count all jobs that match the ``*_matching`` functions' filters. Raises TypeError or ValueError."""
+    is_for_pending = verb in ("cancel", "run_now")
+    where = conditions.build_job_filter(
+        queue, name, state, enqueued_before, tag, lane, error, or_laneless=is_for_pending, sequence=sequence
+    )
+    if verb == "discard":
+        conditions.check_discardable(state)
+    selection = Selection(verb=verb, where=where, states=conditions.parse_states(state), using=using)
+    if lane and is_for_pending:
+        selection = replace(selection, only=partial(conditions.filter_ids_by_lane, lane, using=using))
+    counted = selection.count()
+    if not (counted.job_ids or counted.left_out):
+        conditions.warn_of_misspelt_names(queue, name, using)
+    return counted
