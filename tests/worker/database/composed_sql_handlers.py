@@ -1,6 +1,6 @@
-"""A handler that composes its SQL with the driver that Django has chosen."""
+"""Handlers that use the driver that Django has chosen."""
 
-from django.db import connection
+from django.db import connection, transaction
 from django.db.backends.postgresql.psycopg_any import sql
 
 from django_backwave import job
@@ -13,3 +13,12 @@ def execute_composed(template):
         [path] = cursor.fetchone()
         cursor.execute(sql.SQL(template).format(sql.Identifier("tenant")))
     return path
+
+
+@job(name="read-then-change-driver")
+def read_then_change_driver():
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid(), current_setting('transaction_read_only')")
+        row = cursor.fetchone()
+    connection.connection.readonly = True
+    return list(row)

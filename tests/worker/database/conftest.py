@@ -5,7 +5,6 @@ from __future__ import annotations
 import queue
 
 import pytest
-from django.db import connections
 
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask
@@ -41,9 +40,14 @@ class HandlerThread:
         outcome = self.outcome(handler)
         assert isinstance(outcome, Succeeded), outcome
 
+    def stop(self):
+        """End the thread, which closes its connections and the spares."""
+        self._threads.stop()
+        self._threads.threads[0].join(WAIT_TIMEOUT)
+
 
 @pytest.fixture
 def handler_thread(monkeypatch):
     thread = HandlerThread(monkeypatch)
     yield thread
-    thread.run(connections.close_all)
+    thread.stop()

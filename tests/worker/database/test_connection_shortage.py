@@ -2,10 +2,12 @@
 
 import json
 import signal
+import time
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from django.db import connection
 
 from django_backwave.core.outcome import NO_CONNECTION_CAUSE
 from django_backwave.core.states import JobState
@@ -14,6 +16,7 @@ from tests.app.models import Entry
 from tests.support.factories import ready_job
 from tests.support.processes import read_journal, run_command, wait_until
 from tests.worker.connection_limit import connection_limited_user
+from tests.worker.database.support import CONNECTION_HANDLERS, all_succeed
 from tests.worker.overrides import SHORT_LIVED_CONNECTIONS
 from tests.worker.support import (
     BlockingJob,
@@ -48,6 +51,11 @@ def worker_after_first_poll(*arguments, **environment):
     with worker(*arguments, BACKWAVE_TEST_MODULES=modules, **environment) as process:
         process.wait_for("the scheduler has looked")
         yield process
+
+
+def allow_no_further_connection(user):
+    """On PostgreSQL, not even in place of a closed one. On MariaDB, each job must replace its connection."""
+    user.allow(1 if connection.vendor == "postgresql" else len(user.sessions()))
 
 
 def test_mixed_work_is_drained_with_five_connections(tmp_path):
@@ -98,13 +106,13 @@ def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides
     assert not process.lines_with("action=heartbeat_failed") + process.lines_with("action=database_trouble")
 
 
-def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_path):
+def test_slots_share_the_one_connection_that_they_have(tmp_path):
     with (
         connection_limited_user(50) as user,
         worker_after_first_poll("--poll", "0.1", **user.environment) as process,
     ):
         first = start_blocking_job(tmp_path / "first", "hold_a_connection")
-        user.allow(1)
+        allow_no_further_connection(user)
         jobs = [enqueue("entry_exists", "x", max_attempts=1) for _ in range(30)]
         process.wait_for(SHORT)
         first.go()
@@ -112,19 +120,65 @@ def test_slots_share_the_one_connection_that_they_have_without_closing_it(tmp_pa
         assert {wait_for_state(job, JobState.SUCCEEDED).failures for job in jobs} == {0}
 
 
-def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path):
+def test_the_wait_for_a_connection_does_not_count_towards_the_timeout(tmp_path):
+    """A handler that hangs after its wait still times out."""
+    journal, timeout = tmp_path / "journal", 4.0
+
+    def enqueue_count(name, *, hangs):
+        payload = json.dumps({"args": [str(journal), hangs], "kwargs": {}})
+        return ready_job(now=None, name=name, payload=payload, max_attempts=1, timeout_seconds=timeout)
+
+    with (
+        connection_limited_user(50) as user,
+        worker_after_first_poll("--poll", "0.1", **CONNECTION_HANDLERS, **user.environment),
+    ):
+        start_blocking_job(tmp_path / "holder", "hold_a_connection")
+        user.allow(1)
+        names = ("count_in_thread", "count_async", "count_in_runner")
+        healthy = [enqueue_count(name, hangs=False) for name in names]
+        hanging = enqueue_count("count_in_thread", hangs=True)
+        wait_until(lambda: len(read_journal(journal)) == 4)
+        end = time.monotonic() + timeout + 1.0
+        wait_until(lambda: time.monotonic() > end)
+        user.allow(50)
+
+        assert all_succeed(healthy)
+        wait_for_state(hanging, JobState.DEAD_LETTERED)
+    assert attempt_history(hanging) == [(1, "timed_out")]
+
+
+@pytest.mark.only_on("mysql")
+def test_no_slot_starts_a_job_after_the_worker_has_lost_its_place_until_there_is_room(tmp_path):
+    with (
+        connection_limited_user(50) as user,
+        worker_after_first_poll("--poll", "0.1", **user.environment),
+    ):
+        first = start_blocking_job(tmp_path / "first", "hold_a_connection")
+        user.allow(1)
+        first.go()
+        wait_for_state(first.job, JobState.SUCCEEDED)
+        jobs = [enqueue("entry_exists", "x", max_attempts=1, timeout_seconds=60) for _ in range(3)]
+        wait_until(lambda: all(reload_job(each).cause == NO_CONNECTION_CAUSE for each in jobs))
+        user.allow(50)
+
+        assert all_succeed(jobs)
+
+
+@pytest.mark.parametrize(("max_attempts", "outcome"), [(2, "released"), (1, "failed")])
+def test_a_handler_that_waits_for_a_connection_is_handed_back_at_a_stop(tmp_path, max_attempts, outcome):
+    """G22: not if it may start only once, because it may have done something before its first query."""
     with (
         connection_limited_user(50) as user,
         worker_after_first_poll("--poll", "0.1", "--shutdown-timeout", "0", **user.environment) as process,
     ):
         wait_for_state(enqueue("write_to_journal", tmp_path / "journal", "up"), JobState.SUCCEEDED)
         user.allow(1)
-        held = BlockingJob(tmp_path / "job", "hold_a_connection", max_attempts=1)
+        held = BlockingJob(tmp_path / "job", "hold_a_connection", max_attempts=max_attempts)
         wait_until(lambda: reload_job(held.job).started_at)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
 
-    assert attempt_history(held.job) == [(1, "released")]
+    assert attempt_history(held.job) == [(1, outcome)]
 
 
 def test_status_counts_a_job_released_for_lack_of_connections_as_overdue(tmp_path):
@@ -229,7 +283,7 @@ def test_receivers_and_a_first_atomic_job_use_the_spare_connection(tmp_path):
         first = start_blocking_job(tmp_path / "first", "hold_a_connection")
         # Before a thread's first INSERT on MySQL, Django opens and closes a connection, which would be lost.
         wait_until(Entry.objects.exists)
-        user.allow(1)
+        allow_no_further_connection(user)
         jobs = [enqueue("entry_exists", "x", max_attempts=1) for _ in range(20)]
         process.wait_for(SHORT)
         first.go()

@@ -1,13 +1,12 @@
 """A connection that one slot hands over to another may have died while it was idle."""
 
-import inspect
 from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
-from django.db import connection, connections
+from django.db import connection
 
-from django_backwave.worker.database import connect_retry, connection_shortage, slot_connections
+from django_backwave.worker.database import connect_retry, connections, reset, slot_connections
 from tests.support.processes import wait_until
 
 pytestmark = [
@@ -49,19 +48,16 @@ def end_session(session):
 
 @pytest.fixture
 def idle_connection(monkeypatch):
-    """Connect as a worker does. Give the raw connection that a slot has given up, and its session's id."""
+    """Connect as a worker does. Give the raw connection that a slot has released, and its session's id."""
     connection.ensure_connection()
-    backend = type(connections["default"])
-    # An earlier test's worker may have wrapped the method already.
-    connect = connect_retry._with_connect_retry(backend, inspect.unwrap(backend.get_new_connection))
-    monkeypatch.setattr(backend, "get_new_connection", connect)
-    monkeypatch.setattr(slot_connections, "_state", slot_connections._IdleConnectionsState())
-    with closing(connection.copy()) as lender, monkeypatch.context() as patch:
-        session, raw = get_session_id(lender), lender.connection
-        patch.setattr(connection_shortage, "was_refused_recently", lambda: True)
-        slot_connections.give_up_during_shortage(lender)
-    yield raw, session
-    slot_connections.close_idle(spares=True)
+    monkeypatch.setattr(connect_retry, "retried_aliases", set())
+    connect_retry.install()
+    monkeypatch.setattr(connections, "HEALTH_CHECK_AFTER_SECONDS", 0.0)
+    reset.release_connections()
+    spare = slot_connections._state.idle.pop()
+    connection.ensure_connection()  # this thread's own must not be the spare
+    slot_connections.offer(spare)
+    return spare.raw, spare.raw.thread_id() if connection.vendor == "mysql" else spare.raw.info.backend_pid
 
 
 def test_live_spare_connection_is_reused_by_another_slot(idle_connection):
@@ -71,16 +67,14 @@ def test_live_spare_connection_is_reused_by_another_slot(idle_connection):
         assert get_session_id(taker) == session
 
 
-@pytest.mark.parametrize("during_the_wait", [False, True], ids=["idle", "lent during the wait"])
+@pytest.mark.parametrize("during_the_wait", [False, True], ids=["idle", "offered during the wait"])
 def test_a_dead_connection_is_closed_and_a_new_one_is_opened(idle_connection, monkeypatch, during_the_wait):
     raw, session = idle_connection
     end_session(session)
     raw.close = Mock(wraps=raw.close)  # not by monkeypatch: mysqlclient can't delete an attribute
     if during_the_wait:  # the first round finds nothing idle, and it is not this slot's turn to connect
-        monkeypatch.setattr(
-            slot_connections, "wait_for_lent_connection", slot_connections.take_idle_connection
-        )
-        monkeypatch.setattr(slot_connections, "take_idle_connection", lambda _: None)
+        monkeypatch.setattr(slot_connections, "wait_for_spare", lambda _: slot_connections._state.idle.pop())
+        monkeypatch.setattr(slot_connections, "take_spare", lambda *_: None)
         monkeypatch.setattr(connect_retry, "_may_try_connect", Mock(side_effect=[False, True]))
 
     with closing(connection.copy()) as taker:

@@ -160,3 +160,17 @@ def test_the_doctor_advises_a_direct_alias_only_if_workers_use_pgbouncer(
 
     assert answer.severity == severity
     assert ("--database" in answer.remedy) == (severity == "note")
+
+
+def test_a_job_resets_no_other_clients_session_behind_pgbouncer(server, tmp_path):
+    """It has one session on the server, which all clients get in turn."""
+    with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored="") as port:
+        connections["pooled"].close()
+        connections["pooled"].settings_dict["PORT"] = port
+        query_column("pooled", "SET work_mem = '7MB'")
+        jobs = [enqueue("entry_exists", "x", using="pooled") for _ in range(3)]
+
+        assert run_worker("--drain", **server_environment(server, port)).code == 0
+
+        assert {reload_job(each).job_state for each in jobs} == {JobState.SUCCEEDED}
+        assert query_column("pooled", "SHOW work_mem") == ["7MB"]

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ssl
+
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, connections
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor.schema import MODELS
+from django_backwave.store.result_waits import JobEndListener
 from django_backwave.worker.database import sessions
 from tests.worker.database_servers import query_column
 from tests.worker.support import enqueue, reload_job, run_worker
@@ -68,3 +71,40 @@ def test_a_worker_whose_own_connections_lack_the_tables_does_not_start(tenant, m
         call_command("backwave_worker", "--drain")
 
     assert refused.value.returncode == 1
+
+
+@pytest.fixture
+def ssl_context_in_options(monkeypatch):
+    """Put an object that can't be copied into ``OPTIONS``, for an engine that takes it out again."""
+    engine = type(connections["default"])
+    get_params = engine.get_connection_params
+
+    def get_params_without_context(wrapper):
+        params = get_params(wrapper)
+        assert params.pop("tls") is context
+        return params
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "tls", context)
+    monkeypatch.setattr(engine, "get_connection_params", get_params_without_context)
+    monkeypatch.setattr(sessions, "_pooler_infos", {})
+
+
+@pytest.mark.usefixtures("ssl_context_in_options")
+def test_worker_connections_open_with_an_ssl_context_in_the_options():
+    options = dict(connection.settings_dict["OPTIONS"])
+
+    sessions.detect_pooler_info("default")
+    with sessions.second_connection("default", lease=60.0) as ours:
+        assert query_column(ours, "SELECT 1") == [1]
+
+    assert connection.settings_dict["OPTIONS"] == options
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.usefixtures("ssl_context_in_options")
+def test_waiting_for_a_result_listens_with_an_ssl_context_in_the_options():
+    listener = JobEndListener.try_open("default")
+
+    assert listener is not None
+    listener.close()

@@ -12,7 +12,7 @@ from psycopg.sql import SQL, Identifier
 
 from django_backwave import JobState, mistakes
 from django_backwave.worker.database import sql_text
-from django_backwave.worker.database.session_sql import changes_session
+from django_backwave.worker.database.session_sql import may_define_custom_variable
 from django_backwave.worker.database.sql_text import split_statements
 from django_backwave.worker.running.guards.write_guard import writing_only_to
 from tests.app.models import Entry
@@ -52,16 +52,14 @@ def test_splitting_random_sql_removes_exactly_the_comments_and_quotes(vendor):
         assert ";".join(statements).split() == [word for each in chosen for word in pieces[each]]
 
 
-@pytest.mark.parametrize("vendor", VENDOR_PIECES)
-def test_a_session_change_is_found_among_random_comments_and_quotes(vendor):
-    pieces, generator = PIECES | VENDOR_PIECES[vendor], random.Random(2)
+def test_a_custom_variable_is_found_among_random_comments_and_quotes():
+    pieces, generator = PIECES | VENDOR_PIECES["postgresql"], random.Random(2)
     blanks = [" ", *(each for each, words in pieces.items() if not words)]
-    database = mock.Mock(vendor=vendor)
     for _ in range(500):
         earlier = " ".join(generator.choices(list(pieces), k=3))
-        sql = "SELECT {} ;{}CREATE{}TEMPORARY TABLE t".format(earlier, *generator.choices(blanks, k=2))
+        sql = "SELECT {} ;{}SET{}app.tenant = 1".format(earlier, *generator.choices(blanks, k=2))
 
-        assert changes_session(sql, None, database), sql
+        assert may_define_custom_variable(sql, None), sql
 
 
 @pytest.mark.django_db(transaction=True)
@@ -76,7 +74,7 @@ def test_the_values_of_a_bulk_statement_are_not_parsed():
         connection.cursor() as cursor,
     ):
         cursor.execute(sql.encode())
-        assert not changes_session(sql, None, connection)
+        assert not may_define_custom_variable(sql, None)
 
 
 @pytest.mark.parametrize("opening", ["'", '"', "/*", "$a$", "--"])
@@ -136,3 +134,19 @@ def test_a_search_path_composed_with_psycopg2_does_not_reach_the_next_job():
         paths = [wait_for_state(each, JobState.SUCCEEDED).output for each in jobs]
 
     assert "tenant" not in paths
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.only_on("postgres")
+@pytest.mark.process
+def test_session_and_driver_are_reset_with_psycopg2():
+    jobs = [ready_job(now=None, name="read-then-change-driver") for _ in range(3)]
+
+    with psycopg2_worker(
+        "--concurrency=1",
+        DJANGO_SETTINGS_MODULE=SETTINGS,
+        BACKWAVE_TEST_MODULES="tests.worker.database.composed_sql_handlers",
+    ):
+        outputs = [wait_for_state(each, JobState.SUCCEEDED).output for each in jobs]
+
+    assert outputs == [[outputs[0][0], "off"]] * 3

@@ -75,6 +75,7 @@ def test_check_names_the_setting_that_keeps_our_queries_out_of_a_cache(tmp_path,
 
         assert bool(process.lines_with("django_backwave.W043")) is (hint is not None)
         assert hint is None or process.lines_with(hint)
+        assert process.wait() == (0 if hint is None else 1)
 
 
 @pytest.mark.only_on("postgres")

@@ -1,5 +1,6 @@
 """What the handlers of these tests do to their process, wherever they run."""
 
+import asyncio
 import atexit
 import gc
 import multiprocessing.util
@@ -16,6 +17,7 @@ from contextlib import redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 
+from asgiref.sync import sync_to_async
 from django.db import connection
 
 from tests.support.processes import append_line, wait_until
@@ -148,6 +150,18 @@ def read_cursor_of_ended_thread():
     return cursor.fetchone()[0]
 
 
+def create_temporary_table():
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE TEMPORARY TABLE scratch AS SELECT 1 AS n")
+
+
+def create_temporary_table_in_own_loop():
+    async def create():
+        await sync_to_async(create_temporary_table)()
+
+    asyncio.run(create())
+
+
 # Descriptors.
 
 
@@ -214,6 +228,14 @@ def open_many_files():
 def keep_process_pool():
     kept.append(pool := ProcessPoolExecutor(1, multiprocessing.get_context("fork")))
     return pool.submit(os.getpid).result()
+
+
+def leave_work_in_process_pool(journal):
+    kept.append(pool := ProcessPoolExecutor(1, multiprocessing.get_context("fork")))
+    pool_process = pool.submit(os.getpid).result()
+    pool.submit(time.sleep, 1.0)
+    pool.submit(append_line, journal, "done")
+    return pool_process
 
 
 def keep_manager_and_close_process_pool():

@@ -1,12 +1,11 @@
 """A leak of file descriptors is repaired or reported, and a passing shortage ends nothing."""
 
-import signal
 from unittest import mock
 
 import pytest
 
+from django_backwave.core.states import JobState
 from django_backwave.worker.leftovers import descriptors
-from tests.support.processes import wait_until
 from tests.worker.leftovers.support import (
     HANDLERS,
     WITH_WORKERS,
@@ -19,13 +18,11 @@ from tests.worker.leftovers.support import (
     wait_for_touches,
     worker,
 )
-from tests.worker.support import run_worker
+from tests.worker.support import reload_job, run_worker
 
 pytestmark = [*WITH_WORKERS, pytest.mark.extra_on("postgres", "mysql")]
 
 LEAKED = "action=descriptors_leaked"
-
-TOUCH_AT_EACH_CHECK = {"django_backwave.worker.watchdog.TOUCH_INTERVAL_SECONDS": 0.0}
 
 
 @pytest.mark.parametrize(
@@ -69,21 +66,49 @@ def test_runner_stays_if_the_garbage_collector_frees_its_descriptors():
         assert perform("open_many_files", place="runner") == runner
 
 
-def test_worker_without_a_supervisor_fails_its_probe_but_goes_on_and_recovers(tmp_path):
+#: With this, a slow machine can't end the hold before the worker has checked its descriptors.
+ENDLESS_HOLD = {"django_backwave.worker.leftovers.descriptors.HOLD_JOBS_SECONDS": 600.0}
+
+
+def test_worker_without_a_supervisor_leaves_its_backlog_and_exits_after_a_leak():
+    enqueue("leak_descriptors")
+    failing, *backlog = [enqueue("open_many_files") for _ in range(20)]
+
+    with worker("--concurrency", "1", overrides=ENDLESS_HOLD) as process:
+        assert process.wait() == 1
+
+    assert process.lines_with(LEAKED, "exits")
+    assert reload_job(failing).job_state is JobState.DEAD_LETTERED
+    assert {reload_job(each).job_state for each in backlog} == {JobState.READY}
+
+
+def test_long_job_that_hides_a_leak_does_not_cost_the_backlog(tmp_path):
     alive = tmp_path / "alive"
-    with worker("--heartbeat-file", str(alive), overrides=TOUCH_AT_EACH_CHECK) as process:
+    overrides = {
+        "django_backwave.worker.watchdog.TOUCH_INTERVAL_SECONDS": descriptors.HOLD_JOBS_SECONDS,
+        "django_backwave.worker.leftovers.descriptors.MAX_SHORTAGE_SECONDS": 600.0,
+    }
+    with worker("--concurrency", "2", "--heartbeat-file", str(alive), overrides=overrides) as process:
+        held = HeldJob(tmp_path / "held")
         perform("leak_descriptors")
         run_failing_job("open_many_files")
-        process.wait_for(LEAKED, "Restart the worker")
-        alive.unlink()
+        backlog = [enqueue("open_many_files") for _ in range(5)]
+        wait_for_touches(alive, 3)
+        held.finish()
+        assert process.wait() == 1
 
-        assert perform("pause", 1.0) == process.pid
-        assert not alive.exists()
+    assert {reload_job(each).job_state for each in backlog} == {JobState.READY}
 
-        perform("close_leaked_descriptors")
-        wait_until(alive.exists)
-        process.send(signal.SIGTERM)
+
+def test_drain_outlasts_a_shortage_that_passes_after_a_failure():
+    enqueue("fail_with_descriptors_in_variables")
+    later = enqueue("open_many_files")
+    overrides = ENDLESS_HOLD | {"django_backwave.worker.processes.memory.COLLECTION_PAUSE_FACTOR": 0}
+
+    with worker("--drain", "--concurrency", "1", overrides=overrides) as process:
         assert process.wait() == 0
+
+    assert reload_job(later).job_state is JobState.SUCCEEDED
 
 
 @pytest.mark.parametrize("arguments", [[], ["--processes", "1"]], ids=["alone", "supervised"])
@@ -105,17 +130,18 @@ def test_worker_with_a_low_limit_is_healthy_after_a_failure_while_a_third_is_fre
         assert not process.lines_with(LEAKED)
 
 
-def test_shortage_that_ends_with_its_job_neither_ends_nor_holds_the_worker(tmp_path):
-    with worker("--processes", "1", "--heartbeat-file", str(tmp_path / "alive")) as process:
+@pytest.mark.parametrize("arguments", [[], ["--processes", "1"]], ids=["alone", "supervised"])
+def test_worker_goes_on_after_a_shortage_that_ends_with_its_job(arguments, tmp_path):
+    with worker(*arguments, "--heartbeat-file", str(tmp_path / "alive")) as process:
         held = HeldJob(tmp_path / "held", "hold_descriptors_until_go_file")
-        run_failing_job("open_many_files")
-        wait_for_touches(tmp_path / "alive", 3)
-        run_failing_job("open_many_files")
         first = perform("report_process_id")
+        run_failing_job("open_many_files")
+        later = enqueue("open_many_files")
+        wait_for_touches(tmp_path / "alive", 3)
         held.finish()
         wait_for_touches(tmp_path / "alive", 3)
 
-        assert perform("open_many_files") == first
+        assert wait_for_output(later) == first
         assert not process.lines_with(LEAKED)
 
 
@@ -134,12 +160,12 @@ def test_descriptors_that_only_garbage_holds_end_no_worker(action, tmp_path):
 class ShortProcess:
     """A detector in a process that is short of descriptors, with a clock and attempts that the test sets."""
 
-    def __init__(self, monkeypatch, *, waits_for_idle=False, is_short_at_start=False):
+    def __init__(self, monkeypatch, *, is_short_at_start=False):
         self.now, self.running, self.is_short = 0.0, set(), is_short_at_start
         monkeypatch.setattr(descriptors, "clock", mock.Mock(monotonic=lambda: self.now))
         monkeypatch.setattr(descriptors, "memory", mock.Mock())
         monkeypatch.setattr(descriptors.system, "lacks_descriptors", lambda _: self.is_short)
-        self.detector = descriptors.LeakDetector(lambda: self.running, waits_for_idle=waits_for_idle)
+        self.detector = descriptors.LeakDetector(lambda: self.running)
         self.is_short = True
 
     def finds_leak(self, *, at, running, fails=True):
@@ -167,6 +193,17 @@ def test_one_long_job_hides_a_leak_for_a_minute_at_most(monkeypatch):
     assert process.finds_leak(at=60, running="a")
 
 
+def test_jobs_are_held_for_that_minute_unless_the_shortage_passes(monkeypatch):
+    process = ShortProcess(monkeypatch)
+    process.finds_leak(at=0, running="a")
+    process.finds_leak(at=30, running="a")
+    assert process.detector.holds_jobs_until == 60
+
+    process.is_short = False
+    process.finds_leak(at=31, running="a", fails=False)
+    assert process.detector.holds_jobs_until < 31
+
+
 def test_each_shortage_is_timed_from_its_own_start(monkeypatch):
     process = ShortProcess(monkeypatch)
     process.finds_leak(at=0, running="a")
@@ -175,15 +212,6 @@ def test_each_shortage_is_timed_from_its_own_start(monkeypatch):
     process.is_short = True
 
     assert not process.finds_leak(at=100, running="b")
-
-
-def test_probe_does_not_fail_while_jobs_run_because_a_restart_would_cut_them_off(monkeypatch):
-    process = ShortProcess(monkeypatch, waits_for_idle=True)
-
-    assert not process.finds_leak(at=0, running="a")
-    assert not process.finds_leak(at=100, running="b")
-    assert not process.finds_leak(at=200, running="c")
-    assert process.finds_leak(at=300, running="", fails=False)
 
 
 def test_process_that_was_short_from_its_start_has_no_leak(monkeypatch):

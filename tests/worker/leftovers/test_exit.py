@@ -45,6 +45,15 @@ def test_kept_process_pool_neither_delays_the_exit_nor_outlives_it(place):
         assert not is_alive(pool_process)
 
 
+def test_forked_runner_lets_its_process_pool_finish_its_work(tmp_path):
+    with worker(overrides=ENDLESS_GRACE, BACKWAVE_TEST_RUNNER_START="fork") as process:
+        pool_process = perform("leave_work_in_process_pool", tmp_path / "journal", place="runner")
+        with killing_afterwards(pool_process):
+            stop(process)
+
+    assert read_journal(tmp_path / "journal") == ["done"]
+
+
 def test_atexit_function_still_uses_a_thread_pool_after_process_pools_have_stopped(tmp_path):
     farewell = tmp_path / "farewell"
     with (
