@@ -5,10 +5,10 @@ from uuid import UUID
 from django.db import connections
 
 from django_backwave.base import tenants
+from django_backwave.base.reprs import short_repr
 from django_backwave.client import placement
 from django_backwave.client.name_checks import check_short_string
 from django_backwave.client.options import check_database_alias
-from django_backwave.client.payload import short_repr
 from django_backwave.core.bounds import NAME_LENGTH
 from django_backwave.core.bridge import received_message_id
 from django_backwave.core.real_numbers import to_plain_number

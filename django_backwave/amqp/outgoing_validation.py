@@ -9,7 +9,8 @@ from typing import Any, TypedDict
 from uuid import UUID
 
 from django_backwave.amqp import content
-from django_backwave.client.payload import short_repr, to_plain_json
+from django_backwave.base.reprs import short_repr
+from django_backwave.client.arguments.payload import to_plain_json
 from django_backwave.core.bridge import JSON, Outbound, is_json
 from django_backwave.core.policy import seconds_in_range
 from django_backwave.core.real_numbers import to_plain_number
@@ -77,7 +78,7 @@ def body_bytes(message: Outbound) -> bytes:
         return content.encode_and_compress(
             message.body, content.parse_content_properties(message.content_type, message.content_encoding)
         )
-    except ValueError:  # only release 0.2 stored text that doesn't fit its charset, and it always sent UTF-8
+    except ValueError:  # a stored message may have text that doesn't fit its charset, and means UTF-8
         logger.warning(
             "action=charset_ignored message=%s content_type=%r: the charset is unknown or can't hold the "
             "text, which is sent as UTF-8",

@@ -11,10 +11,10 @@ from django_backwave.amqp.sending import send, with_trace_headers
 from django_backwave.amqp.store import message_sequences as outgoing
 from django_backwave.base import tenants
 from django_backwave.base.ids import new_id
+from django_backwave.base.reprs import short_repr
 from django_backwave.client import builtin_jobs, hooks, placement
 from django_backwave.client.name_checks import check_short_string
 from django_backwave.client.options import check_database_alias
-from django_backwave.client.payload import short_repr
 from django_backwave.client.receipts import EnqueueTracker, enqueue_in_thread
 from django_backwave.core.bridge import SEQUENCE_LENGTH, Outbound
 from django_backwave.core.text.jsontext import decode_json, encode_json

@@ -6,7 +6,7 @@ import pytest
 
 from tests.admin.conftest import superuser  # noqa: F401
 from tests.amqp.rabbitmq_server import PROGRAM, RabbitMQServer
-from tests.amqp.support import broker_errors, payments  # noqa: F401
+from tests.amqp.support import broker_errors, payments, with_and_without_batch  # noqa: F401
 from tests.support.report import NEEDS_RABBITMQ
 
 

@@ -22,7 +22,11 @@ applier.LOG_BLOCKED_AFTER_SECONDS = float(
 
 
 @on_message(
-    "payments", using="default", max_attempts=2, timeout=float(os.environ.get("BACKWAVE_TEST_TIMEOUT", 600))
+    "payments",
+    using="default",
+    max_attempts=2,
+    timeout=float(os.environ.get("BACKWAVE_TEST_TIMEOUT", 600)),
+    batch=int(os.environ.get("BACKWAVE_TEST_BATCH", 1)),
 )
 def book(message):
     Entry.objects.create(key=uuid4().hex, value=message.body["number"])

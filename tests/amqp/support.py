@@ -94,6 +94,7 @@ class PaymentsHandler:
 
     def __init__(self):
         self.calls, self.then, self.acked, self.left, self.pauses = [], {}, [], [], []
+        self.batch = 1
         self.declare()
 
     def declare(self, **options):
@@ -103,7 +104,8 @@ class PaymentsHandler:
             Entry.objects.using(options.get("using")).create(key=uuid4().hex, value=number)
             self.then.get(number, bool)()
 
-        self.handler = on_message("payments", **options)(book)
+        self.batch = options.pop("batch", self.batch)
+        self.handler = on_message("payments", batch=self.batch, **options)(book)
 
     def handle(self, function):
         """Put another function in the handler's place, behind one that shows nothing of it."""
@@ -112,10 +114,11 @@ class PaymentsHandler:
             return function(message)
 
         book.__qualname__ = self.handler.__qualname__
-        on_message("payments")(book)
+        on_message("payments", batch=self.batch)(book)
 
-    def applier(self):
-        return MessageApplier(receivers.declared()["payments"], max_batch_size=100, pause=self.pauses.append)
+    def applier(self, max_batch_size=receivers.MAX_BATCH):
+        receiver = receivers.declared()["payments"]
+        return MessageApplier(receiver, max_batch_size=max_batch_size, pause=self.pauses.append)
 
     def apply(self, *batch, ack=None):
         self.applier().apply(batch, ack=ack or self.acked.extend, leave=self.left.append)
@@ -133,6 +136,11 @@ def payments():
         mock.patch.object(registered, "_builtin", registered._builtin),
     ):
         yield PaymentsHandler()
+
+
+@pytest.fixture(params=[1, 100], ids=["alone", "batch=100"])
+def with_and_without_batch(request, payments):
+    payments.declare(batch=request.param)
 
 
 def recorded_payments(using="default"):
@@ -171,14 +179,18 @@ def end_leases(using="default"):
         end_lease(row)
 
 
+def make_retries_due(using="default"):
+    waiting = Job.objects.using(using).filter(state=JobState.READY)
+    for row in waiting.filter(attempt__gt=0):
+        waiting.filter(pk=row.pk).update(due_at=row.enqueued_at)
+
+
 def wait_until_done(using="default", **options):
     """Wait until no job is unfinished. Retries don't wait for their time."""
 
     def is_done():
-        jobs = Job.objects.using(using).filter(state__in=UNFINISHED)
-        for row in jobs.filter(state=JobState.READY, attempt__gt=0):
-            jobs.filter(pk=row.pk, state=JobState.READY).update(due_at=row.enqueued_at)
-        return not jobs.exists()
+        make_retries_due(using)
+        return not Job.objects.using(using).filter(state__in=UNFINISHED).exists()
 
     wait_until(
         is_done, what=lambda: list(Job.objects.using(using).filter(state__in=UNFINISHED)[:5]), **options

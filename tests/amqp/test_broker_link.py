@@ -119,10 +119,12 @@ def test_request_properties_survive_publishing_and_consuming(open_broker_link, r
     intake = QueueReader(configured_broker(), ["good"], prefetch=2, declare=False)
     intake.start()
     try:
-        _, [(message, *_)] = intake.take({"good": 1}, wait=WAIT_TIMEOUT)
+        source, [delivery] = intake.take({"good": 1}, wait=WAIT_TIMEOUT)
+        source.ack([delivery])
         wait_until(lambda: "action=binary_correlation_id queue=good" in caplog.text)
     finally:
         intake.stop()
+    message = delivery.message
     assert {name: getattr(message, name) for name in options} == options
     assert (message.body, message.app_id, message.timestamp.timestamp()) == ({}, "bank", 60)
 

@@ -43,13 +43,15 @@ def stop_consumer(process, rabbit):
     wait_until(lambda: rabbit.depth("payments") == (0, 0))
 
 
-def test_duplicate_messages_are_applied_once_despite_killed_consumers(rabbit):
+@pytest.mark.parametrize("batch", ["1", "100"])
+def test_duplicate_messages_are_applied_once_despite_killed_consumers(rabbit, monkeypatch, batch):
+    monkeypatch.setenv("BACKWAVE_TEST_BATCH", batch)
     count, kills = (1500, 12) if FULL_SIZE else (200, 1)
     with consumer("--declare"):  # RabbitMQ 4 would drop messages of a plain quorum queue at the 21st kill
         pass
     rabbit.put("payments", [payment_message(number) for number in range(count) for _ in range(2)])
     for point in ("receive: row written", "receive: committed") * kills:
-        killed = run_command("backwave_consume", BACKWAVE_TEST_DIE=f"{point} 8")
+        killed = run_command("backwave_consume", BACKWAVE_TEST_DIE=f"{point} 3")
         assert killed.code == -signal.SIGKILL, killed
 
     with consumer() as first, consumer() as second, worker():
@@ -91,10 +93,13 @@ def test_failing_and_crashing_messages_are_dead_lettered_and_block_no_others(rab
 @pytest.mark.parametrize("timeout", ["0", "80"])
 def test_consumer_restart_preserves_message_order(rabbit, tmp_path, timeout):
     rabbit.declare("payments", **QUORUM)
-    rabbit.put("payments", [payment_message(0, hold=str(tmp_path)), *map(payment_message, range(1, 60))])
+    rabbit.put(
+        "payments",
+        [payment_message(n, hold=str(tmp_path)) if n == 1 else payment_message(n) for n in range(60)],
+    )
     with consumer("--prefetch", "30", "--shutdown-timeout", timeout) as process:
         wait_until((tmp_path / "started").exists)
-        wait_until(lambda: rabbit.depth("payments") == (30, 1))
+        wait_until(lambda: rabbit.depth("payments") == (29, 1))
         wait_until(lambda: [each.queues for each in Consumer.objects.all()] == [["payments"]])
         if timeout == "0":  # its row is written while the handler hangs
             wait_until(Consumer.objects.exclude(busy_since=None).exists)
@@ -113,6 +118,44 @@ def test_consumer_restart_preserves_message_order(rabbit, tmp_path, timeout):
         stop_consumer(process, rabbit)
 
     assert (recorded_payments(), Job.objects.count()) == (list(range(60)), 0)
+
+
+@pytest.mark.only_on("postgres")
+def test_messages_that_wait_behind_crashing_ones_keep_their_deliveries_and_their_order(rabbit):
+    """Each crashing message is delivered three times, and the consumers crash four times in all."""
+    rabbit.declare("payments", **QUORUM | {"x-delivery-limit": 2})
+    crashing = {1, 3, 5}
+    rabbit.put("payments", [payment_message(n, then="kill" if n in crashing else None) for n in range(30)])
+    for _ in range(len(crashing) + 1):
+        assert run_command("backwave_consume").code == -signal.SIGKILL
+
+    with consumer() as process:
+        rabbit.put("payments", [payment_message(30)])
+        wait_until(lambda: 30 in recorded_payments())
+        stop_consumer(process, rabbit)
+
+    assert recorded_payments() == [number for number in range(31) if number not in crashing]
+    assert [each.payload["args"][0]["id"] for each in Job.objects.order_by("pk")] == ["m1", "m3", "m5"]
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.parametrize(
+    "arguments",
+    [{}, QUORUM, {"x-single-active-consumer": True}, QUORUM | {"x-single-active-consumer": True}],
+    ids=["classic", "quorum", "classic, single active", "quorum, single active"],
+)
+def test_widening_the_prefetch_keeps_the_order_and_repeats_no_message(rabbit, arguments):
+    rabbit.declare("payments", **arguments)
+    rabbit.put("payments", map(payment_message, range(60)))
+
+    with consumer("--prefetch", "7") as process:
+        wait_until(lambda: len(recorded_payments()) == 60)
+        stop_consumer(process, rabbit)
+
+    assert recorded_payments() == list(range(60))
+    assert not process.lines_with("action=copy_left_out")
+    # A redelivery leaves a second row. A single active consumer gives one message back with its channel.
+    assert Received.objects.count() <= 60 + ("x-single-active-consumer" in arguments)
 
 
 @pytest.mark.only_on("postgres")
@@ -138,13 +181,14 @@ def test_consumer_recovers_from_a_deleted_queue_and_a_lost_connection(rabbit):
 @pytest.mark.only_on("postgres", "mysql")
 def test_consumer_keeps_its_messages_during_a_database_outage(rabbit):
     rabbit.declare("payments")
+    rabbit.put("payments", map(payment_message, range(2)))
     settings = connection.settings_dict
     with Proxy(int(settings["PORT"])) as proxy:
         url = f"{chosen_database()}://{settings['USER']}:{settings['PASSWORD']}@127.0.0.1:{proxy.port}/x"
         with consumer(BACKWAVE_TEST_DATABASE_URL=url) as process:
-            rabbit.put("payments", [payment_message(0)]), wait_until(recorded_payments)
+            wait_until(lambda: recorded_payments() == [0, 1])
             proxy.cut()
-            rabbit.put("payments", map(payment_message, range(1, 20)))
+            rabbit.put("payments", map(payment_message, range(2, 20)))
             wait_until(lambda: len(process.lines_with("action=consumer_waits")) > 3)
             assert rabbit.depth("payments") == (0, 1)
             proxy.restore()
@@ -204,7 +248,7 @@ def test_example_shop_reserves_stock_and_books_a_payment_once(rabbit, tmp_path):
         shop.run(
             "from django.test import Client\n"
             "client = Client(SERVER_NAME='localhost')\n"
-            "order = {'email': 'ada@example.com', 'item': 'lamp', 'quantity': 2}\n"
+            "order = {'email': 'ada@example.com', 'item': 'lamp', 'quantity': 2, 'token': '1' * 32}\n"
             "client.post('/orders/', order | {'fail': 1}); client.post('/orders/', order)\n"
             "client.post('/orders/1/transfer/')"
         )
@@ -251,10 +295,13 @@ def test_stuck_handler_stops_the_consumer_once_and_its_message_becomes_a_job(rab
 
 
 @pytest.mark.only_on("postgres")
-def test_consumer_and_doctor_warn_about_a_stream_queue(rabbit, payments):
+def test_the_consumer_refuses_a_stream_and_the_doctor_reports_it(rabbit, payments):
     rabbit.declare("payments", **{"x-queue-type": "stream"})
-    with consumer() as process:
-        assert process.lines_with("action=stream_consumed queue=payments", "messages are lost")
+
+    refused = run_command("backwave_consume")
+
+    assert refused.code == 1
+    assert refused.lines_with("'payments' can't be consumed", "messages are lost", "Bind a quorum queue")
     assert "payments: a stream gives a consumer only" in broker_check_text(rabbit)
 
 

@@ -30,11 +30,15 @@ TYPE = "text/plain"
 
 READ = [
     (TEXT.encode("utf-16le"), f"{TYPE}; charset=utf-16le", "", TEXT),
-    (TEXT.encode("utf-16be"), f"{TYPE};charset=UTF-16", "", TEXT),
-    (TEXT.encode("utf-16le"), f"{TYPE};charset=UTF-16", "", TEXT),
+    (f"\ufeff{TEXT}".encode("utf-16be"), f"{TYPE};charset=UTF-16", "", TEXT),
+    (f"\ufeff{TEXT}".encode("utf-16le"), f"{TYPE};charset=UTF-16", "", TEXT),
+    (JSON.encode(), "application/json", "utf-8", {"a": "é"}),  # kombu
+    (JSON.encode(), "application/json", "UTF-8", {"a": "é"}),  # Spring
+    (JSON.encode(), "", "", {"a": "é"}),
+    (JSON.encode("utf-8-sig"), "application/json", "", {"a": "é"}),
     (TEXT.encode("utf-32"), f"{TYPE}; format=flowed; charset=utf-32", "", TEXT),
     (TEXT.encode("cp1252"), f'{TYPE}; Charset="Windows-1252"', "", TEXT),
-    (TEXT.encode("utf-8-sig"), f"{TYPE}; charset=us-ascii", "", TEXT),
+    (TEXT.encode("utf-8-sig"), f"{TYPE}; charset=utf-8", "", TEXT),
     (TEXT.encode("latin-1"), TYPE, "latin-1", TEXT),
     (TEXT.encode(), "application/data", "binary", TEXT),
     (TEXT.encode(), "text/xml", "application/xml", TEXT),
@@ -69,6 +73,11 @@ def test_kombu_compression_header_is_decoded_or_raises_if_unsupported():
         (b"UEFJRA==", TYPE, "base64", "'base64' is unknown"),
         (b"PAID", f"{TYPE}; charset=klingon", "", "'klingon' is unknown"),
         (b"PAID", f"{TYPE}; charset=punycode", "", "'punycode' is unknown"),
+        ("日本".encode("utf-16be"), f"{TYPE}; charset=utf-16", "", "not utf-16 text.*message.raw"),
+        (TEXT.encode("utf-32le"), f"{TYPE}; charset=utf-32", "", "not utf-32 text"),
+        (TEXT.encode(), f"{TYPE}; charset=us-ascii", "", "not us-ascii text"),
+        (zlib.compress(b"PAID"), TYPE, "gzip", "says that its body is gzip"),
+        (gzip.compress(b"PAID", mtime=0), TYPE, "deflate", "says that its body is deflate"),
         (b"PAID", TYPE, "gzip", "says that its body is gzip"),
         (gzip.compress(b"PAID", mtime=0)[:-3], TYPE, "gzip", "says that its body is gzip"),
         (zlib.compress(b"PAID")[:-3], TYPE, "deflate", "end at different places"),
@@ -81,16 +90,16 @@ def test_undecodable_body_raises_a_descriptive_value_error(raw, content_type, en
 
 
 @pytest.mark.parametrize("encoding", ["br", "gzip", "utf-16"])
-def test_plain_json_under_a_wrong_label_is_read_with_a_warning(caplog, encoding):
-    assert Message(raw=b"[17]", content_encoding=encoding).body == [17]
-    assert f"action=mislabelled content_type= content_encoding={encoding}" in caplog.text
+def test_plain_json_under_a_wrong_label_is_refused(encoding):
+    with pytest.raises(ValueError, match=r"decode message\.raw yourself"):
+        Message(raw=b"[17]", content_encoding=encoding).body  # noqa: B018
 
 
-@pytest.mark.parametrize("pack", [gzip.compress, zlib.compress], ids=["gzip", "zlib"])
-def test_decompression_stops_at_max_decompressed_bytes(monkeypatch, pack):
+@pytest.mark.parametrize(("name", "pack"), [("gzip", gzip.compress), ("zlib", zlib.compress)])
+def test_decompression_stops_at_max_decompressed_bytes(monkeypatch, name, pack):
     monkeypatch.setattr(content, "MAX_DECOMPRESSED_BYTES", 2**20)
-    assert len(Message(raw=pack(bytes(2**20)), content_encoding="gzip").unpacked) == 2**20
-    bomb = Message(raw=pack(bytes(20 * 2**20)), content_encoding="gzip")
+    assert len(Message(raw=pack(bytes(2**20)), content_encoding=name).unpacked) == 2**20
+    bomb = Message(raw=pack(bytes(20 * 2**20)), content_encoding=name)
     tracemalloc.start()
     try:
         with pytest.raises(ValueError, match="more than 1 MiB"):
@@ -138,14 +147,12 @@ def test_json_arrives_as_it_was_published(text, charset, encoding):
 @pytest.mark.django_db
 @pytest.mark.parametrize("sequence", [None, "one"])
 @pytest.mark.parametrize("charset", ["utf8mb4", "unicode-escape", "iso-8859-1", "us-ascii", "ü"])
-def test_text_stored_by_release_0_2_with_a_wrong_charset_is_sent_as_utf_8(
-    sequence, charset, caplog, monkeypatch
-):
+def test_stored_text_with_a_wrong_charset_is_sent_as_utf_8(sequence, charset, caplog, monkeypatch):
     content_type = f"{TYPE}; charset={charset}"
     with monkeypatch.context() as former:
         former.setattr(
             outgoing_validation, "_encode_body", lambda body, *_: {"body": body}
-        )  # 0.2 did not look at the charset
+        )  # a stored message whose charset was never checked
         message_id = publish("", "a", "5 €", content_type=content_type, sequence=sequence)
     publish("", "a", "next", content_type=TYPE, sequence=sequence)
 

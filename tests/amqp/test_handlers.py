@@ -58,6 +58,7 @@ def passthrough_decorator(function):
 
 
 def result_dropping_decorator(function):
+    @wraps(function)
     def wrapper(message):
         function(message)
 
@@ -65,25 +66,20 @@ def result_dropping_decorator(function):
 
 
 def running(function):
-    return wraps(function)(lambda message: async_to_sync(function)(message))
-
-
-def holding(function):
-    blocking = async_to_sync(function)
-    return wraps(function)(lambda message: blocking(message))
+    return lambda message: async_to_sync(function)(message)
 
 
 @pytest.mark.parametrize(
     "handler",
     [
         transaction.atomic(create_entry),
-        passthrough_decorator(partial(passthrough_decorator(create_entry))),
+        passthrough_decorator(passthrough_decorator(partial(create_entry))),
         passthrough_decorator(generate),
         Booking(),
         result_dropping_decorator(create_entry),
         sync_to_async(repr),
     ],
-    ids=["atomic", "layers", "generator", "object", "without wraps", "sync_to_async"],
+    ids=["atomic", "layers", "generator", "object", "dropped result", "sync_to_async"],
 )
 def test_on_message_rejects_wrapped_async_and_generator_handlers(payments, handler):
     with pytest.raises(InvalidJob, match=r"would never run.*async_to_sync"):
@@ -91,7 +87,7 @@ def test_on_message_rejects_wrapped_async_and_generator_handlers(payments, handl
 
 
 @pytest.mark.parametrize(
-    "decorator", [async_to_sync, running, holding, lambda f: passthrough_decorator(async_to_sync(f))]
+    "decorator", [async_to_sync, running, lambda f: passthrough_decorator(async_to_sync(f))]
 )
 def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator):
     on_message("refunds")(decorator(create_entry))
@@ -107,8 +103,9 @@ def test_async_to_sync_keeps_a_coroutine_in_the_transaction(payments, decorator)
         lambda m: [1, create_entry(m)],
         lambda m: {"a": create_entry(m)},
         lambda m: map(print, [m]),
+        partial(passthrough_decorator(create_entry)),
     ],
-    ids=["coroutine", "generator", "async generator", "list", "dict", "map"],
+    ids=["coroutine", "generator", "async generator", "list", "dict", "map", "hidden by partial"],
 )
 def test_handler_that_returns_a_coroutine_or_iterator_raises_invalid_output(payments, lazy):
     payments.handle(lazy)
@@ -174,6 +171,7 @@ def test_second_connection_may_write_before_and_after_but_not_in_a_transaction()
 
 
 @pytest.mark.parametrize("when", ["in the handler", "after the commit"])
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_event_loop_leaked_by_a_handler_does_not_affect_other_messages(payments, monkeypatch, when):
     monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
     payments.then[1] = (
@@ -206,6 +204,7 @@ def test_transaction_commits_if_the_handler_stops_a_previously_leaked_loop(monke
 
 
 def test_handler_that_fails_only_in_its_batch_logs_batch_retried(payments, caplog):
+    payments.declare(batch=100)
     caplog.set_level(logging.INFO)
     payments.then[2] = mock.Mock(side_effect=[ValueError("once"), None])
     payments.apply(make_delivery(1), make_delivery(2))
@@ -229,6 +228,7 @@ def test_write_while_an_event_loop_is_running_raises_not_atomic_with_a_hint(paym
         receive("payments", {"number": 1})
 
 
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_handler_that_closes_the_connection_fails_without_pausing_the_consumer(payments, caplog):
     payments.then[1] = lambda: (close_old_connections(), Entry.objects.count())
     payments.apply(make_delivery(1), make_delivery(2))
@@ -296,6 +296,7 @@ def duplicate_message_log_lines(caplog):
 
 @pytest.mark.parametrize("first", ["applied", "in the batch", "handed over", "handed over in the batch"])
 @pytest.mark.parametrize("redelivered", [False, True])
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_duplicates_are_logged_and_counted_as_same_or_different(payments, caplog, first, redelivered):
     caplog.set_level(logging.INFO)
     payments.fail(*[1] * first.startswith("handed over"))

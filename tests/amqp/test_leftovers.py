@@ -8,9 +8,11 @@ from uuid import uuid4
 
 import pytest
 
+from django_backwave.amqp.consuming.applier import MAX_DATABASE_ERRORS
 from django_backwave.models import Job
 from tests.amqp.support import WITH_BROKER, consumer
 from tests.support.processes import is_alive, read_journal, wait_until
+from tests.worker.connection_limit import connection_limited_user
 from tests.worker.leftovers.support import killing_afterwards, wait_for_touches
 
 pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
@@ -79,6 +81,45 @@ def test_connections_of_ended_threads_do_not_pile_up(sender):
         sessions = sender.perform(*[["query_in_thread_pool"]] * 12)
 
     assert max(sessions) - sessions[0] <= 28
+
+
+@pytest.mark.only_on("postgres")
+def test_connections_of_ended_threads_do_not_empty_djangos_pool(sender):
+    with leftovers_consumer(BACKWAVE_TEST_OPTIONS=json.dumps({"pool": {"max_size": 6, "timeout": 2}})):
+        sender.perform(*[["query_in_thread_pool"]] * 6)
+
+    assert not Job.objects.exists()
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize("action", ["create_temporary_table", "create_temporary_table_in_own_loop"])
+def test_session_does_not_reach_the_next_transaction(sender, action):
+    with leftovers_consumer():
+        for _ in range(3):  # in the same session, the table would exist already
+            sender.perform([action])
+
+    assert not Job.objects.exists()
+
+
+@pytest.mark.only_on("mysql")
+def test_message_waits_after_the_consumer_has_lost_its_place_on_a_full_server(sender, tmp_path):
+    with connection_limited_user(50) as user, leftovers_consumer(**user.environment) as process:
+        sender.perform(["report_directory"])
+        user.allow(-1)  # no new connection, not even in place of a closed one
+        for _ in range(2):  # the first may still get the spare
+            sent = len(read_journal(tmp_path / "journal"))
+            sender.send(["report_directory"])
+            wait_until(
+                lambda sent=sent: (
+                    len(read_journal(tmp_path / "journal")) > sent
+                    or len(process.lines_with("action=consumer_waits")) > MAX_DATABASE_ERRORS
+                )
+            )
+        assert process.lines_with("action=consumer_waits")
+        user.allow(50)
+        wait_until(lambda: len(read_journal(tmp_path / "journal")) == 3)
+
+    assert not Job.objects.exists()
 
 
 def test_leak_of_descriptors_fails_the_probe_only_after_a_failure_and_until_it_ends(sender, tmp_path):

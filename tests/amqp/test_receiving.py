@@ -1,6 +1,7 @@
-"""What a consumer does with a batch, without a broker. G17 has the guarantee."""
+"""What a consumer does with its messages, without a broker. G17 has the guarantee."""
 
 import sys
+import threading
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
@@ -20,7 +21,7 @@ from django_backwave import first_time, operations
 from django_backwave.amqp import Message, on_message
 from django_backwave.amqp.incoming import parse_amqp_timestamp, to_json_value
 from django_backwave.amqp.store import inbox
-from django_backwave.client.payload import to_plain_json
+from django_backwave.client.arguments.payload import to_plain_json
 from django_backwave.core.bridge import received_message_id
 from django_backwave.core.states import JobState
 from django_backwave.core.text.jsontext import decode_json, encode_json
@@ -28,7 +29,6 @@ from django_backwave.exceptions import DuplicateJobName, InvalidJob, NotAtomic
 from django_backwave.models import Job, Received
 from django_backwave.store.maintenance import retention
 from django_backwave.testing import receive, run_jobs
-from django_backwave.worker import clock as worker_clock
 from tests.amqp.support import Delivery, make_delivery, recorded_payments
 from tests.app.models import Entry
 
@@ -87,6 +87,7 @@ WAYS_TO_FAIL = {
 
 @committing
 @pytest.mark.parametrize("way", WAYS_TO_FAIL)
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_a_message_that_fails_becomes_a_job_and_the_others_go_on(payments, way):
     payments.then[2] = WAYS_TO_FAIL[way]
     payments.apply(make_delivery(1), make_delivery(2), make_delivery(3), make_delivery(2))
@@ -99,6 +100,7 @@ def test_a_message_that_fails_becomes_a_job_and_the_others_go_on(payments, way):
 
 @committing
 @pytest.mark.only_on("postgres")
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_handler_that_swallows_a_raw_sql_error_counts_as_failed(payments):
     payments.then[2] = suppress_database_error(execute_failing_sql)
     payments.apply(make_delivery(1), make_delivery(2))
@@ -107,15 +109,17 @@ def test_handler_that_swallows_a_raw_sql_error_counts_as_failed(payments):
 
 
 @committing
-def test_one_failing_message_reruns_the_batch_only_once(payments):
+def test_a_failed_batch_is_tried_message_by_message(payments):
+    payments.declare(batch=100)
     payments.fail(50)
     with mock.patch.object(connection, "commit", wraps=connection.commit) as commit:
         payments.apply(*map(make_delivery, range(100)))
 
-    assert (len(payments.calls), commit.call_count, len(recorded_payments())) == (151, 2, 99)
+    assert (len(payments.calls), commit.call_count, len(recorded_payments())) == (151, 100, 99)
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_failing_on_commit_callback_does_not_affect_other_messages(payments, caplog):
     called = []
     payments.then[1] = lambda: transaction.on_commit(lambda: 1 / 0)
@@ -128,6 +132,7 @@ def test_failing_on_commit_callback_does_not_affect_other_messages(payments, cap
 
 @committing
 @pytest.mark.parametrize("languages", [["de"], ["de", None, "fr"]], ids=["alone", "in a batch"])
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_on_commit_callbacks_keep_their_messages_language_and_context_variables(payments, languages):
     customer, mails = ContextVar("customer", default=None), []
 
@@ -145,6 +150,7 @@ def test_on_commit_callbacks_keep_their_messages_language_and_context_variables(
 
 @committing
 def test_a_message_finds_the_callback_that_an_earlier_message_has_registered(payments):
+    payments.declare(batch=100)
     collected, flushed = [], []
 
     def flush():
@@ -163,6 +169,7 @@ def test_a_message_finds_the_callback_that_an_earlier_message_has_registered(pay
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_callbacks_keep_their_language_beside_a_message_that_fails(payments):
     languages = []
 
@@ -180,6 +187,7 @@ def test_callbacks_keep_their_language_beside_a_message_that_fails(payments):
 
 @committing
 def test_message_and_language_changes_do_not_leak_between_handler_calls(payments):
+    payments.declare(batch=100)
     seen = []
 
     def book(message):
@@ -194,6 +202,7 @@ def test_message_and_language_changes_do_not_leak_between_handler_calls(payments
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_redelivered_messages_are_applied_once_and_in_order(payments):
     payments.apply(
         *(make_delivery(n, redelivered=True) for n in (1, 2, 1, 3)), make_delivery(4), make_delivery(5)
@@ -211,6 +220,7 @@ def test_already_tried_redelivery_becomes_a_job_without_a_handler_call(payments)
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_duplicate_of_a_cancelled_message_is_skipped(payments):
     payments.fail(1)
     payments.apply(make_delivery(1)), payments.apply(make_delivery(1))
@@ -223,6 +233,7 @@ def test_duplicate_of_a_cancelled_message_is_skipped(payments):
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_a_message_whose_dead_letter_was_pruned_can_be_sent_again(payments, clock):
     payments.declare(max_attempts=1), payments.fail(1)
     for _ in range(2):
@@ -233,6 +244,7 @@ def test_a_message_whose_dead_letter_was_pruned_can_be_sent_again(payments, cloc
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_message_without_an_id_fails_until_a_message_id_function_is_set(payments):
     payments.apply(make_delivery(1, id=""), make_delivery(1, id=" "), make_delivery(2))
     assert {each.result.cause.partition(",")[0] for each in run_jobs()} == {"MissingMessageId: no message id"}
@@ -246,6 +258,7 @@ def test_message_without_an_id_fails_until_a_message_id_function_is_set(payments
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_batch_is_retried_with_backoff_during_a_database_outage(payments):
     def away(execute, *statement):
         if len(payments.pauses) < 8:
@@ -260,6 +273,7 @@ def test_batch_is_retried_with_backoff_during_a_database_outage(payments):
 
 @committing
 @pytest.mark.parametrize(("id", "applied"), [("m1", [1, 2]), ("", [2])], ids=["effect", "job"])
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_lost_commit_reply_does_not_apply_messages_twice(payments, id, applied):
     def commit(real=connection.commit):
         real()
@@ -274,6 +288,7 @@ def test_lost_commit_reply_does_not_apply_messages_twice(payments, id, applied):
 
 
 @committing
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_a_message_that_cannot_be_stored_stays_unacked(payments, monkeypatch):
     payments.fail(1)
     monkeypatch.setattr(inbox, "commit_message_job", mock.Mock(side_effect=DataError("too large")))
@@ -296,14 +311,27 @@ def test_message_rows_and_retry_jobs_use_the_handlers_database(payments, setting
 
 
 @committing
-def test_batches_grow_until_they_take_fifty_milliseconds(payments, monkeypatch):
-    applier, sizes = payments.applier(), []
-    monkeypatch.setattr(worker_clock, "monotonic", lambda: len(payments.calls) * 0.0049)
-    for number in range(6):
-        applier.apply([make_delivery(number)], ack=bool, leave=bool)
-        sizes.append(applier.size)
+@pytest.mark.parametrize(("batch", "flag", "commits"), [(1, 400, 6), (3, 400, 2), (3, 2, 3), (1, 100, 6)])
+def test_the_consumers_flag_only_lowers_a_handlers_batch(payments, batch, flag, commits):
+    payments.declare(batch=batch)
+    with mock.patch.object(connection, "commit", wraps=connection.commit) as commit:
+        payments.applier(flag).apply(list(map(make_delivery, range(6))), ack=bool, leave=bool)
 
-    assert sizes == [2, 4, 8, 10, 10, 10]
+    assert commit.call_count == commits
+
+
+@committing
+def test_a_callback_runs_before_the_next_message_with_its_own_thread_local_value(payments):
+    current, mails = threading.local(), []
+
+    def send_mail_after_commit(message):
+        current.user = message.id
+        transaction.on_commit(lambda: mails.append(current.user))
+
+    payments.handle(send_mail_after_commit)
+    payments.apply(*map(make_delivery, range(3)))
+
+    assert mails == ["m0", "m1", "m2"]
 
 
 @pytest.mark.django_db
@@ -377,6 +405,10 @@ async def asynchronous(message):
         (lambda: on_message("refunds", using="nowhere"), "alias of DATABASES"),
         (lambda: on_message("refunds", max_attempts=0), "whole number"),
         (lambda: on_message("refunds", timeout="5"), "timeout of"),
+        (lambda: on_message("refunds", batch=0), "batch of .* from 1 to 400, got 0"),
+        (lambda: on_message("refunds", batch=401), "got 401"),
+        (lambda: on_message("refunds", batch=True), "got True"),
+        (lambda: on_message("refunds", batch="100"), "got '100'"),
         (lambda: on_message("refunds", backoff=5), "must be a Backoff"),
         (lambda: on_message("refunds", message_id="id"), "plain function"),
         (lambda: on_message("refunds")(asynchronous), "let it enqueue a job"),

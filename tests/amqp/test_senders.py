@@ -15,7 +15,17 @@ from django_backwave import why
 from django_backwave.amqp import publish, publish_many
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Outgoing, Worker
-from tests.amqp.support import FULL_SIZE, WITH_BROKER, Crash, end_leases, run_command, wait_until_done, worker
+from tests.amqp.support import (
+    FULL_SIZE,
+    WITH_BROKER,
+    Crash,
+    command,
+    end_leases,
+    make_retries_due,
+    run_command,
+    wait_until_done,
+    worker,
+)
 from tests.support.factories import ready_job
 from tests.support.processes import wait_until
 from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state
@@ -32,8 +42,11 @@ def received_bodies(rabbit, queue="orders"):
 
 
 def kill_worker_at_failpoint(point, times, *arguments):
-    killed = run_command("backwave_worker", "--poll", "0.1", *arguments, BACKWAVE_TEST_DIE=f"{point} {times}")
-    assert killed.code == -signal.SIGKILL, killed
+    dies = {"BACKWAVE_TEST_DIE": f"{point} {times}"}
+    with command("backwave_worker", "--poll", "0.1", *arguments, **dies) as killed:
+        # A job that has lost several leases would otherwise wait for up to five minutes.
+        wait_until(lambda: make_retries_due() or not killed.running)
+        assert killed.wait() == -signal.SIGKILL, killed
     end_leases()
 
 

@@ -77,6 +77,7 @@ def test_checks_report_missing_pika_and_misconfigured_message_handlers(settings,
     settings.BACKWAVE = {"RABBITMQ": {}, "DATABASE": "other"}
     monkeypatch.setattr("django_backwave.checks.rabbitmq.find_spec", lambda _: None)
     assert check_ids([*check_rabbitmq(), *check_receiver_databases()]) == ["E010", "W012"]
+    assert all(each.is_serious() for each in check_receiver_databases())
 
 
 @pytest.mark.parametrize(
@@ -134,6 +135,22 @@ def test_delayed_message_shows_in_overview_status_health_and_metrics(
     assert "unsent for 600 s" in run_status_command("--max-due-age", "300")
     assert "unsent for 600 s" in superuser.get("/backwave/health?max_due_age=300", headers=BEARER).text
     assert scrape_metrics()["messages_oldest_age_seconds default"] == 600
+    clear_caches()
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("permissions", [(), ("view_payload",)])
+def test_page_of_a_job_names_its_stuck_sequence_only_with_view_payload(broker_errors, clock, permissions):
+    broker_errors["paid"] = BrokerUnavailable("a broker queue may be full")
+    publish("orders", "paid", 1, sequence="zq-ana")
+    send_and_get_bodies(until=timedelta(minutes=10))
+    client = staff_client("operator", "view_job", *permissions)
+
+    page = client.get(admin_url("job", "change", Job.objects.latest("pk").pk)).text
+
+    assert "The first message of the sequence" in page
+    assert ("zq-ana" in page) == bool(permissions)
+    assert "zq-ana" not in client.get(OVERVIEW_URL).text
     clear_caches()
 
 

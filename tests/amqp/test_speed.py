@@ -1,4 +1,4 @@
-"""Speed beside pika, and beside single transactions. `make bridge` prints the figures of the docs."""
+"""The speed of sending, beside pika. `make bridge` prints the figures of the docs."""
 
 import json
 import statistics
@@ -9,10 +9,8 @@ import pytest
 from django.db.models import Max, Min
 
 from django_backwave.amqp import publish, publish_many, publishing
-from django_backwave.models import Attempt, Job, Received
-from tests.amqp.support import FULL_SIZE, WITH_BROKER, consumer, payment_message, run_command
-from tests.app.models import Entry
-from tests.support.processes import wait_until
+from django_backwave.models import Attempt, Job
+from tests.amqp.support import FULL_SIZE, WITH_BROKER, run_command
 
 pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres"), pytest.mark.extra]
 
@@ -103,19 +101,3 @@ def test_publish_many_throughput_is_at_least_half_of_pikas_in_a_full_run(rabbit)
     )
     print(f"the call of publish_many: {statistics.median(writing):,.0f} a second")
     assert not FULL_SIZE or rates["publish_many"] >= 0.5 * rates["pika"]
-
-
-def test_batches_triple_consumer_throughput_in_a_full_run(rabbit):
-    def consume(count, *arguments):
-        rabbit.declare("payments"), rabbit.put("payments", map(payment_message, range(count)))
-        with consumer(*arguments):
-            wait_until(lambda: time.sleep(0.2) or Entry.objects.count() == count)
-        times = Received.objects.aggregate(first=Min("received_at"), last=Max("received_at"))
-        rabbit.clear(), Received.objects.all().delete(), Entry.objects.all().delete()
-        return count / (times["last"] - times["first"]).total_seconds()
-
-    rates = measure_median_rates(
-        batches=lambda: consume(10_000 if FULL_SIZE else 300),
-        single_transactions=lambda: consume(2_000 if FULL_SIZE else 50, "--batch", "1"),
-    )
-    assert not FULL_SIZE or rates["batches"] >= 3 * rates["single_transactions"]

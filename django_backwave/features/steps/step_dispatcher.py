@@ -14,11 +14,11 @@ from django.db import DatabaseError, InterfaceError
 from django.db.models import Q
 from django.db.models.manager import BaseManager
 
+from django_backwave.base.reprs import short_repr
 from django_backwave.client.arguments.model_references import ModelReference
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.name_checks import check_step_name
 from django_backwave.client.parent_options import parse_if_failed
-from django_backwave.client.payload import short_repr
 from django_backwave.client.relatives import Relatives
 from django_backwave.compat import Task
 from django_backwave.core.bounds import MARK_LENGTH, NAME_LENGTH
@@ -47,9 +47,12 @@ from django_backwave.features.steps import call_fingerprints, compensation, part
 from django_backwave.features.steps.attempt_state import SharedStepState
 from django_backwave.features.steps.function_caller import StepFunctionCaller
 from django_backwave.features.steps.loop_position import LoopPosition
+from django_backwave.features.steps.loops.atomic_loop import AtomicLoop
 from django_backwave.features.steps.loops.filters import filter_values
 from django_backwave.features.steps.loops.keyset import KeysetPager
-from django_backwave.features.steps.loops.row_loop import RowLoop, report_progress
+from django_backwave.features.steps.loops.list_loop import ListLoop
+from django_backwave.features.steps.loops.plain_loop import PlainLoop
+from django_backwave.features.steps.loops.row_loop import report_progress
 from django_backwave.features.steps.loops.validation import describe_invalid_loop
 from django_backwave.logs import get_logger
 from django_backwave.store.database.errors import is_outage
@@ -277,14 +280,9 @@ class StepDispatcher(SharedStepState):
         atomic_on = self.attempt.using if atomic else None
         if problem := describe_invalid_loop(rows, function, batch_size, atomic_on=atomic_on):
             self.reject_misuse(f"{self._describe_call(method, name)}: {problem}")
-        loop = RowLoop(
-            self,
-            self._functions,
-            KeysetPager(rows),
-            function,
-            batch_size=batch_size,
-            passes_lists=passes_lists,
-            atomic=atomic,
+        loop_class = ListLoop if passes_lists else AtomicLoop if atomic else PlainLoop
+        loop = loop_class(
+            self, self._functions, KeysetPager(rows), function, batch_size=batch_size, atomic=atomic
         )
         call = self._hash_call_if_numbered(name, function, filter_values(rows), {})
         step, _ = self._run_or_replay_step(StepKind.EACH, name, loop.run, call=call, method=method)

@@ -1,6 +1,7 @@
 """`Step(...)`, `caused_by()`, `receive_any()`, `for_call`, `unless_late` and `result.steps()`."""
 
 import pickle
+import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -176,7 +177,7 @@ class TestReceiveAny:
     @pytest.mark.parametrize("name", ["approved", "refund"])
     def test_each_event_wakes_the_job(self, workflow, name):
         workflow.start(decision)
-        assert "“approved, refund”" in str(why(workflow.result))
+        assert re.search("one of these events.*approved.*refund", why(workflow.result).reasons[0].text)
 
         send_event(workflow.result, name, 7)
         workflow.run()

@@ -39,7 +39,7 @@ def test_a_result_is_read_back_from_json_the_first_time_too(workflow):
 
     assert (workflow.end, workflow.calls) == (("succeeded", [1, "b"]), {"charge": 1})
     assert len(seen) > 1
-    assert all(each == ["2026-01-02", "9.90"] for each in seen)
+    assert all(each == [date(2026, 1, 2), Decimal("9.90")] for each in seen)
 
 
 def test_step_error_is_retried_and_reaches_the_handler_only_as_a_final_step_failed(workflow):

@@ -63,7 +63,7 @@ def test_a_done_mark_is_not_overwritten():
 def test_an_atomic_step_whose_mark_is_refused_commits_nothing(clock):
     job, ran = claimed_job(now=clock.now), []
 
-    def write(now):
+    def write(now, permit):
         return steps.write_step_mark(DONE, job.key, worker=OTHER_WORKER, using="default", now=now)
 
     with (

@@ -1,5 +1,6 @@
 """Where steps meet operations, keys, limits, children and the admin."""
 
+import re
 from datetime import timedelta
 
 import pytest
@@ -288,6 +289,20 @@ def test_admin_send_event_validates_input_and_ignores_a_double_submit(plain_work
 
     assert (plain_workflow.end, Event.objects.filter(name="approved").count()) == (("succeeded", "ana"), 0)
     assert list(Action.objects.values_list("verb", "result")) == [("send_event", "approved")]
+
+
+@pytest.mark.extra_on("mysql")
+def test_admin_offers_each_event_of_receive_any_and_sends_only_one(plain_workflow, superuser):
+    plain_workflow.start(lambda context: list(context.receive_any("approved", "refund", timeout=DAY)))
+    page = superuser.get(job_admin_url("change", plain_workflow)).text
+    assert re.findall(r'<option value="(\w+)"', page) == ["approved", "refund"]
+    assert re.search("It waits for one of these events, .*: approved, refund", page)
+
+    assert send_event_from_admin(superuser, plain_workflow, name="refund") == "The event was sent."
+    assert send_event_from_admin(superuser, plain_workflow, name="approved").startswith("Nothing was sent")
+    plain_workflow.run()
+
+    assert plain_workflow.end == ("succeeded", ["refund", None])
 
 
 @pytest.mark.extra_on("postgres", "mysql")

@@ -5,6 +5,9 @@ Two such steps can't see each other's uncommitted latches, so they take turns fr
 
 Most steps need neither the check nor the lock. If each part is locked by the step's transaction and has no
 parents, none can begin a wait before that transaction commits, and its own check then sees these latches.
+
+A snapshot would hide the other step's latches. So at a strict isolation level each step checks after its
+commit instead, and at least the later one sees both.
 """
 
 from collections.abc import Collection, Iterator
@@ -18,6 +21,7 @@ from django_backwave.core.states import SUCCEEDED
 from django_backwave.exceptions import InvalidJob
 from django_backwave.features.steps.store.marks import take_named_lock
 from django_backwave.models import Latch
+from django_backwave.store.database import isolation
 from django_backwave.store.latches import queries
 from django_backwave.store.settle.atomic import raise_busy_if_locked, set_row_lock_timeouts
 
@@ -35,12 +39,19 @@ def refuse_circular_wait(job_id: UUID, new_latches: QuerySet[Latch], *, using: s
         raise InvalidJob(
             f"The job {job_id} is this job itself. If the part has a key, make it differ from this job's."
         )
+    if isolation.is_in_strict_work(using):
+        return
     if not any(is_fresh.values()) and not any(_children_and_parents(is_fresh, using)):
         return
     set_row_lock_timeouts(using)
     with raise_busy_if_locked():
         take_named_lock(_LOCK_NAME, using=using)
-    if part_id := _find_part_waiting_for(job_id, is_fresh, using):
+    refuse_parts_that_wait_for(job_id, is_fresh, using=using)
+
+
+def refuse_parts_that_wait_for(job_id: UUID, part_ids: Collection[UUID], *, using: str) -> None:
+    """Raise InvalidJob if one of these parts waits for the job, directly or not."""
+    if part_id := _find_part_waiting_for(job_id, part_ids, using):
         raise InvalidJob(
             f"The job {part_id} waits for this job, so neither would ever end. Leave it out of the parts."
         )

@@ -1,6 +1,7 @@
 """An atomic loop's `on_commit` callbacks get their own row's context, and can still collect work."""
 
 import operator
+import threading
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial, reduce
@@ -256,40 +257,16 @@ def test_callbacks_of_only_some_rows_get_their_own_rows_variable(plain_workflow,
     assert mails == list(map(kind_of_id, ROWS[::4]))
 
 
-@pytest.mark.parametrize("tenant_id", ["ada", 7])
-def test_a_row_without_callbacks_does_not_end_its_batch_by_setting_a_variable(
-    plain_workflow, monkeypatch, tenant_id
-):
-    """Odd rows stand for a debit, which must commit together with the next row's credit."""
-    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.BATCH_SECONDS", 3600)
-    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.WRITE_LOCK_SECONDS", 3600)
-    booked, booked_at_commits = [], set()
-
-    def book(row):
-        booked.append(row)
-        if row == 9:
-            tenant.set(tenant_id)
-        if row % 2 == 0:
-            transaction.on_commit(lambda: booked_at_commits.add(len(booked)))
-
-    run_loop(plain_workflow, book)
-
-    assert [count for count in booked_at_commits if count % 2] == []
-
-
-def test_rows_that_set_a_name_keep_their_batches(plain_workflow, monkeypatch):
-    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.BATCH_SECONDS", 3600)
-    monkeypatch.setattr("django_backwave.features.steps.loops.row_loop.WRITE_LOCK_SECONDS", 3600)
-    visited, visited_at_commits = [], set()
+def test_each_callback_gets_its_rows_thread_local_value(plain_workflow):
+    current, mails = threading.local(), []
 
     def send_mail_after_commit(row):
-        visited.append(row)
-        tenant.set(f"tenant {row}")
-        transaction.on_commit(lambda: visited_at_commits.add(len(visited)))
+        current.tenant = row
+        transaction.on_commit(lambda: mails.append(current.tenant))
 
     run_loop(plain_workflow, send_mail_after_commit)
 
-    assert len(visited_at_commits) < 10
+    assert mails == list(ROWS)
 
 
 def test_work_that_callbacks_collect_reaches_a_later_callback(plain_workflow):

@@ -38,8 +38,8 @@ def test_a_row_without_attempts_left_raises_step_failed(workflow, step, attempts
     assert (workflow.end, balances()) == (("succeeded", True), [1, attempts, 0])
 
 
-@pytest.mark.parametrize("status", [None, 1])
-def test_an_exit_without_status_zero_commits_nothing_of_its_row(plain_workflow, status):
+@pytest.mark.parametrize("status", [None, 0, 1])
+def test_an_exit_commits_nothing_of_its_row(plain_workflow, status):
     function = credit_then_raise({2: [SystemExit(status) for _ in range(9)]})
 
     runs = plain_workflow.start(loop_over(create_accounts(3), function, atomic=True), until=DAY)
@@ -48,19 +48,13 @@ def test_an_exit_without_status_zero_commits_nothing_of_its_row(plain_workflow, 
     assert runs[-1].error.__notes__ == ["In the step 'book', at app.Account 2."]
 
 
-def test_an_exit_with_status_zero_finishes_only_its_row(plain_workflow):
-    plain_workflow.start(loop_over(create_accounts(3), credit_then_raise({2: [SystemExit(0)]}), atomic=True))
-
-    assert (plain_workflow.end, balances()) == (("succeeded", 3), [1, 1, 1])
-
-
 def test_a_bare_exit_in_an_async_function_fails_its_row(plain_workflow):
     async def exit_early(account):
         sys.exit()
 
     plain_workflow.start(loop_over(create_accounts(1), exit_early), until=DAY)
 
-    assert "sys.exit() without a status" in plain_workflow.end[1]
+    assert "has called sys.exit()" in plain_workflow.end[1]
 
 
 def test_a_bare_exit_still_finishes_a_step_after_a_loop(plain_workflow):
@@ -211,7 +205,7 @@ def test_code_that_does_not_fit_the_position_holds_the_job_back(plain_workflow, 
     assert (plain_workflow.end, balances()) == (("succeeded", 3), [1, 1, 1])
 
 
-def test_slow_commit_callbacks_shorten_the_batches_instead_of_timing_out(plain_workflow, clock):
+def test_slow_commit_callbacks_pause_the_loop_instead_of_timing_out(plain_workflow, clock):
     def send_mail_after_commit(account):
         transaction.on_commit(lambda: clock.advance(seconds=20))
 
@@ -222,7 +216,7 @@ def test_slow_commit_callbacks_shorten_the_batches_instead_of_timing_out(plain_w
     assert [run.outcome for run in runs] == ["released", "released", "succeeded"]
 
 
-def test_batches_with_quick_commit_callbacks_grow_to_their_full_size(plain_workflow):
+def test_a_rows_commit_callbacks_run_before_the_next_row(plain_workflow):
     positions = set()
 
     def note_position():
@@ -234,7 +228,7 @@ def test_batches_with_quick_commit_callbacks_grow_to_their_full_size(plain_workf
         )
     )
 
-    assert positions == {1, 3, 7, 11, 15}
+    assert positions == set(range(1, 16))
 
 
 def test_a_loop_that_has_paused_keeps_its_place_and_does_not_count_as_handed_back(plain_workflow, clock):

@@ -10,9 +10,9 @@ from django.db.models import Count, OuterRef, Subquery, Window
 from django.db.models.functions import RowNumber
 from django.test.utils import CaptureQueriesContext
 
-from django_backwave import Snooze, operations
+from django_backwave import Snooze
 from tests.app.models import Account, GiftVoucher, Seat, Voucher
-from tests.features.steps.loops.support import balances, create_accounts, credit, loop_over
+from tests.features.steps.loops.support import balances, create_accounts, credit, credit_then_raise, loop_over
 from tests.features.steps.support import DAY, flow
 
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
@@ -33,49 +33,53 @@ def test_each_batch_passes_full_lists_and_never_an_empty_one(workflow, count):
 
 @pytest.mark.parametrize("model", [Voucher, GiftVoucher])
 @pytest.mark.extra_on  # on no database, because each has its own order
-def test_uuid_keys_are_visited_in_the_order_of_the_database(workflow, model):
+@pytest.mark.parametrize("atomic", [False, True])
+def test_uuid_keys_are_visited_in_the_order_of_the_database(workflow, model, atomic):
     visited = []
     for _ in range(9):
         model.objects.create()
 
-    workflow.start(loop_over(model.objects, visited.append, batch_size=2))
+    workflow.start(loop_over(model.objects, visited.append, batch_size=2, atomic=atomic))
 
     assert visited == list(model.objects.order_by("pk"))
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.extra_on  # on no database, because MySQL has its own comparison of composite keys
-def test_composite_keys_with_unusual_text_are_each_visited_once(workflow, seed):
+@pytest.mark.parametrize("atomic", [False, True])
+def test_composite_keys_with_unusual_text_are_each_visited_once(workflow, seed, atomic):
     random, visited = Random(seed), []
     halls = ["", "a", "A", "ä", "a b", "B", "10", "9", "%", "'", '"', "\\", "$row", "日本", "🎭"]
     seats = [Seat(hall=random.choice(halls), day=date(2027, 1, random.randint(1, 12))) for _ in range(60)]
     Seat.objects.bulk_create(seats, ignore_conflicts=True)
 
-    workflow.start(loop_over(Seat.objects, visited.append, batch_size=random.randint(1, 7)))
+    workflow.start(loop_over(Seat.objects, visited.append, batch_size=random.randint(1, 7), atomic=atomic))
 
     assert visited == list(Seat.objects.order_by("hall", "day"))
 
 
-def test_rows_that_a_join_repeats_are_visited_and_counted_once(plain_workflow):
+@pytest.mark.parametrize("atomic", [False, True])
+def test_rows_that_a_join_repeats_are_visited_and_counted_once(plain_workflow, atomic):
     users, visited = [User.objects.create(username=name) for name in "abc"], []
     for name in "xyz":
         Group.objects.create(name=name).user_set.set(users)
     members = User.objects.filter(groups__name__gt="")
     plain_workflow.replay = True
 
-    [first] = plain_workflow.start(loop_over(members, visited.append, batch_size=2), limit=1)
+    [first] = plain_workflow.start(loop_over(members, visited.append, batch_size=2, atomic=atomic), limit=1)
     assert first.result.progress[:2] == (1, 3)
     plain_workflow.run()
 
     assert visited == users
 
 
-def test_rows_keep_their_aggregates_and_prefetches(workflow, django_assert_num_queries):
+@pytest.mark.parametrize("atomic", [False, True])
+def test_rows_keep_their_aggregates_and_prefetches(workflow, django_assert_num_queries, atomic):
     Group.objects.create(name="staff").user_set.set([User.objects.create(username=name) for name in "abc"])
     users = User.objects.annotate(memberships=Count("groups")).filter(memberships=1)
     visited = []
 
-    workflow.start(loop_over(users.prefetch_related("groups"), visited.append, batch_size=2))
+    workflow.start(loop_over(users.prefetch_related("groups"), visited.append, batch_size=2, atomic=atomic))
 
     with django_assert_num_queries(0):
         assert [(user.memberships, len(user.groups.all())) for user in visited] == [(1, 1)] * 3
@@ -100,19 +104,28 @@ def test_rows_after_the_first_last_key_are_not_visited(workflow):
     assert (workflow.end, runs[-1].result.progress[:3]) == (("succeeded", 2), (2, 2, "book"))
 
 
-def test_a_loop_that_feeds_itself_fails_and_a_requeue_continues(plain_workflow):
-    def add_accounts(account):
-        if account.pk == 1:
-            Account.objects.filter(pk__gt=1).update(cents=1)
+@pytest.mark.parametrize("atomic", [False, True])
+def test_rows_with_automatic_keys_are_visited_if_they_enter_the_filter_in_time(plain_workflow, atomic):
+    def admit_next_account(account):
+        Account.objects.filter(pk=account.pk + 1).update(cents=1)
 
-    create_accounts(2000).filter(pk__in=[*range(1, 51), 2000]).update(cents=1)
-    plain_workflow.start(loop_over(ACCOUNTS.filter(cents=1), add_accounts, batch_size=50))
-    assert "The loop began with 51 rows and has met 1,5" in plain_workflow.end[1]
+    create_accounts(9).filter(pk__in=[1, 7]).update(cents=1)
 
-    operations.requeue([plain_workflow.result.id])
-    plain_workflow.run()
+    plain_workflow.start(loop_over(ACCOUNTS.filter(cents=1), admit_next_account, batch_size=1, atomic=atomic))
 
-    assert plain_workflow.end == ("succeeded", 2000)
+    assert plain_workflow.end == ("succeeded", 7)
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_a_deploy_may_widen_the_filter_of_a_loop_over_automatic_keys(plain_workflow, atomic):
+    some = create_accounts(7).filter(pk__in=[1, 3, 5, 7])
+    plain_workflow.start(loop_over(some, credit_then_raise({3: [Snooze(60)]}), atomic=atomic))
+    Account.objects.update(cents=0)
+
+    plain_workflow.deploy(loop_over(ACCOUNTS, atomic=atomic))
+    plain_workflow.run(DAY)
+
+    assert balances() == [0, 1, 1, 1, 1, 1, 1]
 
 
 def test_a_loop_counts_once_and_reads_each_batch_with_one_query(plain_workflow):

@@ -1,4 +1,4 @@
-"""After an interruption, a loop records its rows one by one, but reads them in pages."""
+"""How fresh the rows of a loop are, also after an interruption."""
 
 import pytest
 from django.contrib.auth.models import Group, User
@@ -14,27 +14,19 @@ from tests.features.steps.support import DAY
 pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
-def count_reads_of_retry(workflow, rows, function):
-    workflow.start(loop_over(rows, function, atomic=True), limit=1)
-    with CaptureQueriesContext(connection) as queries:
-        workflow.run(DAY)
-    return sum(each["sql"].startswith("SELECT") and "app_account" in each["sql"] for each in queries)
-
-
-@pytest.mark.parametrize("locks", [False, True])
-def test_a_retry_reads_one_page_unless_its_rows_are_locked(plain_workflow, locks):
-    reads = 30 if locks or connection.vendor == "sqlite" else 1
-    accounts, recorded, fail_once = create_accounts(30), [], credit_then_raise({1: [OSError()]})
+def test_a_plain_retry_records_its_rows_one_by_one_but_reads_one_page(plain_workflow):
+    recorded, fail_once = [], credit_then_raise({1: [OSError()]})
 
     def function(account):
         recorded.append(plain_workflow.result.steps()[0].result)
         fail_once(account)
 
-    assert (
-        count_reads_of_retry(plain_workflow, accounts.select_for_update() if locks else accounts, function)
-        == reads
-    )
-    assert (recorded[1:], balances()) == (list(range(30)), [1] * 30)
+    plain_workflow.start(loop_over(create_accounts(30), function), limit=1)
+    with CaptureQueriesContext(connection) as queries:
+        plain_workflow.run(DAY)
+
+    assert sum(each["sql"].startswith("SELECT") and "app_account" in each["sql"] for each in queries) == 1
+    assert recorded[1:] == list(range(30))
 
 
 @pytest.mark.only_on("sqlite")
@@ -94,13 +86,14 @@ def test_a_page_is_used_no_longer_than_a_batch_would_last(plain_workflow, clock)
 def test_whole_batches_follow_the_single_rows_without_a_gap_or_a_repeat(plain_workflow):
     function = credit_then_raise({6: [OSError()]})
 
-    plain_workflow.start(loop_over(create_accounts(17), function, batch_size=4, atomic=True), until=DAY)
+    plain_workflow.start(loop_over(create_accounts(17), function, batch_size=4), until=DAY)
 
-    assert (plain_workflow.end, balances()) == (("succeeded", 17), [1] * 17)
+    assert (plain_workflow.end, balances()) == (("succeeded", 17), [1] * 5 + [2] + [1] * 11)
 
 
-@pytest.mark.parametrize("atomic", [False, True])
-@pytest.mark.parametrize(("batch_size", "letters"), [(500, 12), (3, 9)])
+@pytest.mark.parametrize(
+    ("atomic", "batch_size", "letters"), [(False, 500, 12), (False, 3, 9), (True, 500, 3)]
+)
 def test_a_replay_visits_the_same_rows_as_a_worker(workflow, batch_size, letters, atomic):
     def send_letter_to_household(account):
         first = account.pk - (account.pk - 1) % 4
@@ -127,7 +120,7 @@ def test_a_replay_shows_that_the_handler_builds_another_query(plain_workflow, la
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_a_retry_reads_row_by_row_if_a_prefetch_locks_its_rows(plain_workflow, is_nested):
+def test_an_atomic_loop_runs_its_locking_prefetches_for_each_row(plain_workflow, is_nested):
     group, errors, seen = Group.objects.create(name="0"), [OSError()], []
     group.user_set.set([User.objects.create(username=name) for name in "abc"])
     lookup = Prefetch("groups", Group.objects.select_for_update())

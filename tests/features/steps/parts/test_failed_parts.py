@@ -1,23 +1,21 @@
-"""What the log, `why()` and a schedule do when a part doesn't succeed."""
+"""What the handler, `why()` and a schedule do when a part doesn't succeed."""
 
-import logging
 from uuid import UUID
 
 import pytest
-from django.db import connection, transaction
+from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from django_backwave import GiveUp, JobState, job, operations, schedules, why
+from django_backwave import GiveUp, JobState, StepFailed, job, operations, schedules, why
 from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.models import Job, Latch, Mark
+from django_backwave.monitoring.reads.cascades import count_cancelled_by_cancel
 from django_backwave.store.latches.stranded_children import StrandedChildScan
 from django_backwave.testing import run_jobs, run_schedules
 from tests.app.models import Entry
 from tests.features.steps.parts.support import GIVES_UP, run_only_the_workflow, start_waiting
 from tests.features.steps.support import DAY, flow
 from tests.store.latches.support import enqueue_job, finish_job, job_states, prune, sweep
-
-committing = pytest.mark.django_db(transaction=True)
 
 
 @job(discard_on=Entry.DoesNotExist)
@@ -30,104 +28,199 @@ def require_entry():
     Entry.objects.get(key="fixed")
 
 
-@pytest.fixture
-def cancel_lines(caplog):
-    caplog.set_level(logging.INFO, "django_backwave.worker")
-    return lambda: [each for each in caplog.records if "action=cancelled_by_part" in each.getMessage()]
+@job(takes_context=True, steps=["ship"])
+async def undo_in_coroutine(context):
+    try:
+        await context.await_for("ship", read_missing_entry.enqueue)
+    except StepFailed as error:
+        return error.step
 
 
-def levels(records):
-    return [each.levelname for each in records]
+def cancel_and_sweep(*parts):
+    operations.cancel([each.id for each in parts])
+    sweep()
 
 
-@committing
-class TestLogLine:
-    def test_a_part_with_discard_on_logs_a_warning(self, plain_workflow, cancel_lines):
-        plain_workflow.start(lambda context: context.wait_for("ship", read_missing_entry.enqueue))
+def start_with_undo(workflow, undo):
+    """Run a job until it waits for a part. If that step fails, the job returns `undo(context)`."""
+    parts = []
 
-        [line] = cancel_lines()
+    def enqueue_part():
+        parts.append(enqueue_job())
+        return parts
+
+    def code(context):
+        try:
+            context.wait_for("ship", enqueue_part)
+        except StepFailed:
+            return undo(context)
+        return "shipped"
+
+    workflow.start(code, limit=1)
+    return parts[0]
+
+
+class TestLostPart:
+    def test_a_part_with_discard_on_dead_letters_its_job(self, workflow):
+        workflow.start(lambda context: context.wait_for("ship", read_missing_entry.enqueue))
+
         part = Job.objects.get(name=read_missing_entry.job_name)
-        assert plain_workflow.end[0] == "cancelled"
-        assert line.levelname == "WARNING"
-        assert (
-            f"job={plain_workflow.result.id} name={flow.job_name} step=ship part={part.pk} "
-            "part_state=cancelled" in line.getMessage()
-        )
+        assert workflow.end[0] == "dead-lettered"
+        assert f"The part {part.pk} was cancelled" in workflow.end[1]
 
-    def test_if_failed_cancel_logs_at_info(self, plain_workflow, cancel_lines):
-        first, second = start_waiting(plain_workflow, if_failed="cancel")
+    def test_the_handler_can_undo_its_steps(self, workflow):
+        cancel_and_sweep(start_with_undo(workflow, lambda context: context.step("mail", lambda: "undone")))
 
-        finish_job(first, GIVES_UP)
-        finish_job(second, GIVES_UP)
+        workflow.run()
 
-        assert levels(cancel_lines()) == ["INFO"]
+        assert workflow.end == ("succeeded", "undone")
 
-    def test_if_failed_cancel_logs_at_info_for_a_step_of_release_1_1(self, plain_workflow, cancel_lines):
-        [part] = start_waiting(plain_workflow, 1, if_failed="cancel")
-        detail = decode_json(Mark.objects.get().detail)
-        del detail["if_failed"]
-        Mark.objects.update(detail=encode_json(detail))
+    def test_an_async_handler_gets_the_failure(self, plain_workflow):
+        result = undo_in_coroutine.enqueue()
 
-        finish_job(part, GIVES_UP)
+        run_jobs(raise_errors=False)
 
-        assert levels(cancel_lines()) == ["INFO"]
+        result.refresh()
+        assert result.output == "ship"
 
-    def test_an_operators_cancel_of_all_parts_logs_once_at_info(self, plain_workflow, cancel_lines):
-        operations.cancel([each.id for each in start_waiting(plain_workflow, 3)])
+    def test_the_step_fails_only_once_the_other_parts_have_ended(self, plain_workflow):
+        first, second = start_waiting(plain_workflow)
+        cancel_and_sweep(first)
+        assert plain_workflow.end[0] == "waiting"
 
-        sweep()
+        finish_job(second)
+        plain_workflow.run()
 
-        assert levels(cancel_lines()) == ["INFO"]
+        assert plain_workflow.end[0] == "dead-lettered"
 
-    def test_a_dead_part_logs_a_warning_only_when_it_is_pruned(self, plain_workflow, cancel_lines, clock):
+    def test_a_part_that_is_requeued_before_the_others_end_counts_again(self, plain_workflow):
+        first, second = start_waiting(plain_workflow)
+        cancel_and_sweep(first)
+        operations.requeue([first.id])
+        finish_job(second)
+        assert plain_workflow.end[0] == "waiting"
+
+        plain_workflow.run()
+
+        assert plain_workflow.end == ("succeeded", ["succeeded"] * 2)
+
+    def test_the_error_counts_the_other_lost_parts(self, plain_workflow):
+        cancel_and_sweep(*start_waiting(plain_workflow, 3))
+
+        plain_workflow.run()
+
+        assert "was cancelled, and 2 more did not succeed" in plain_workflow.end[1]
+
+    def test_a_dead_part_fails_the_step_only_when_it_is_due_for_pruning(self, plain_workflow, clock):
         [part] = start_waiting(plain_workflow, 1)
         finish_job(part, GIVES_UP)
-        assert cancel_lines() == []
+        plain_workflow.run()
+        assert plain_workflow.end[0] == "waiting"
         clock.advance(31 * DAY)
 
         prune()
         sweep()
+        plain_workflow.run()
 
-        assert levels(cancel_lines()) == ["WARNING"]
+        assert plain_workflow.end[0] == "dead-lettered"
+        assert f"The part {part.id} was dead-lettered" in plain_workflow.end[1]
 
-    def test_a_part_that_is_cancelled_before_its_job_parks_logs_once(self, plain_workflow, cancel_lines):
-        def cancel_and_sweep(part):
-            operations.cancel([part.id])
-            sweep()
-
-        start_waiting(plain_workflow, 1, before_parking=cancel_and_sweep)
+    def test_a_part_that_is_discarded_as_done_after_it_was_due_for_pruning_counts(
+        self, plain_workflow, clock
+    ):
+        first, second = start_waiting(plain_workflow)
+        finish_job(first, GIVES_UP)
+        clock.advance(31 * DAY)
+        prune()
         sweep()
 
-        assert plain_workflow.end[0] == "cancelled"
-        assert len(cancel_lines()) == 1
+        operations.discard([first.id], done=True)
+        finish_job(second)
+        plain_workflow.run()
 
-    def test_the_scan_for_stranded_jobs_logs_too(self, plain_workflow, cancel_lines):
+        assert plain_workflow.end[0] == "succeeded"
+
+    def test_a_deleted_part_fails_the_step(self, plain_workflow):
+        [part] = start_waiting(plain_workflow, 1)
+        Job.objects.filter(pk=part.id).delete()
+        Latch.objects.update(fresh=True)
+
+        plain_workflow.run()
+
+        assert f"The part {part.id} was deleted" in plain_workflow.end[1]
+
+    def test_a_part_that_is_cancelled_before_its_job_parks_fails_the_step(self, plain_workflow):
+        start_waiting(plain_workflow, 1, before_parking=cancel_and_sweep)
+
+        plain_workflow.run()
+
+        assert plain_workflow.end[0] == "dead-lettered"
+
+    def test_the_scan_for_stranded_jobs_frees_the_job_too(self, plain_workflow):
         start_waiting(plain_workflow, 1)
         Latch.objects.update(ended_as=JobState.CANCELLED)
 
         StrandedChildScan().step(using="default")
 
-        assert levels(cancel_lines()) == ["WARNING"]
+        assert plain_workflow.end[0] == "ready"
 
-    def test_a_cancel_that_is_rolled_back_logs_nothing(self, plain_workflow, cancel_lines):
-        [part] = start_waiting(plain_workflow, 1, if_failed="cancel")
+    @pytest.mark.parametrize(("if_failed", "state"), [("wait", "dead-lettered"), ("cancel", "cancelled")])
+    def test_the_latch_decides_for_a_step_that_has_not_recorded_if_failed(
+        self, plain_workflow, if_failed, state
+    ):
+        [part] = start_waiting(plain_workflow, 1, if_failed=if_failed)
+        detail = decode_json(Mark.objects.get().detail)
+        del detail["if_failed"]
+        Mark.objects.update(detail=encode_json(detail))
 
-        with transaction.atomic():
-            finish_job(part, GIVES_UP)
-            assert plain_workflow.end[0] == "cancelled"
-            transaction.set_rollback(True)
+        cancel_and_sweep(part)
+        plain_workflow.run()
 
-        assert cancel_lines() == []
+        assert plain_workflow.end[0] == state
 
-    def test_a_job_that_was_cancelled_before_its_part_logs_nothing(self, plain_workflow, cancel_lines):
+    @pytest.mark.parametrize("is_job_first", [True, False])
+    def test_a_requeue_of_both_in_either_order_finishes_the_work(self, plain_workflow, is_job_first):
         [part] = start_waiting(plain_workflow, 1)
+        cancel_and_sweep(part)
+        plain_workflow.run()
 
-        operations.cancel([plain_workflow.result.id, part.id])
-        sweep()
+        for each in (plain_workflow.result, part)[:: 1 if is_job_first else -1]:
+            operations.requeue([each.id])
+            plain_workflow.run()
 
-        assert cancel_lines() == []
+        assert plain_workflow.end == ("succeeded", ["succeeded"])
 
-    def test_a_child_without_parts_gets_no_line_and_no_query_for_steps(self, db, cancel_lines):
+    def test_a_requeue_of_the_job_alone_does_not_pass_the_part(self, plain_workflow):
+        [part] = start_waiting(plain_workflow, 1)
+        cancel_and_sweep(part)
+        plain_workflow.run()
+
+        operations.requeue([plain_workflow.result.id])
+        plain_workflow.run()
+
+        assert plain_workflow.end[0] == "waiting"
+        assert "after-dead" in [each.code for each in why(plain_workflow.result).reasons]
+
+    def test_a_requeue_of_the_part_does_not_stop_a_job_that_is_undoing_its_steps(self, plain_workflow):
+        part = start_with_undo(plain_workflow, lambda context: context.sleep("pause", DAY) or "undone")
+        cancel_and_sweep(part)
+        plain_workflow.run()
+
+        operations.requeue([part.id])
+
+        assert plain_workflow.end[0] == "ready"
+        plain_workflow.run(DAY)
+        assert plain_workflow.end == ("succeeded", "undone")
+
+    @pytest.mark.parametrize(("if_failed", "count"), [("wait", 0), ("cancel", 1)])
+    def test_the_admin_counts_the_job_only_if_its_part_would_cancel_it(
+        self, plain_workflow, if_failed, count
+    ):
+        [part] = start_waiting(plain_workflow, 1, if_failed=if_failed)
+
+        assert count_cancelled_by_cancel([UUID(part.id)], using="default").number == count
+
+    def test_a_child_without_parts_is_cancelled_without_a_query_for_steps(self, db):
         parent = enqueue_job()
         child = enqueue_job(parent, if_failed="cancel")
 
@@ -135,7 +228,6 @@ class TestLogLine:
             finish_job(parent, GIVES_UP)
 
         assert job_states(child) == "cancelled"
-        assert cancel_lines() == []
         reads_of_steps = [each["sql"] for each in queries if Mark._meta.db_table in each["sql"]]
         assert all(Latch._meta.db_table in sql for sql in reads_of_steps)
 

@@ -10,7 +10,7 @@ from django.urls import reverse
 
 from django_backwave import Limit, job, operations, why
 from django_backwave.models import Job, Latch
-from django_backwave.store.operate.inherited_values import copy_would_skip_parent
+from django_backwave.store.operate.inherited_values import find_blocked_by_failed_parent
 from django_backwave.testing import run_jobs
 from tests.features.steps.parts.support import GIVES_UP, run_only_the_workflow, square, start_waiting
 from tests.features.steps.support import DAY, flow
@@ -42,7 +42,7 @@ def test_a_job_that_is_cancelled_just_before_it_parks_stays_cancelled(plain_work
 
 
 def test_a_job_comes_back_with_the_part_that_cancelled_it(workflow):
-    [part] = start_waiting(workflow, 1)
+    [part] = start_waiting(workflow, 1, if_failed="cancel")
     operations.cancel([part.id])
     sweep()
     assert reason_texts(workflow) == [f"It was cancelled because its part {part.id} was cancelled."]
@@ -53,8 +53,8 @@ def test_a_job_comes_back_with_the_part_that_cancelled_it(workflow):
     assert workflow.end == ("succeeded", ["succeeded"])
 
 
-@pytest.mark.parametrize(("done", "state"), [(True, "succeeded"), (False, "cancelled")])
-def test_the_discard_of_a_dead_part_frees_or_cancels_the_job(workflow, done, state):
+@pytest.mark.parametrize(("done", "state"), [(True, "succeeded"), (False, "dead-lettered")])
+def test_the_discard_of_a_dead_part_frees_or_fails_the_job(workflow, done, state):
     [part] = start_waiting(workflow, 1)
     finish_job(part, GIVES_UP)
 
@@ -106,9 +106,9 @@ def test_a_copy_of_a_job_without_parts_sends_no_statement_to_look_for_them(db):
     child = square.using(key="child", after=parent).enqueue(3)
 
     with CaptureQueriesContext(connection) as for_parent:
-        copy_would_skip_parent([UUID(parent.id)], using="default")
+        find_blocked_by_failed_parent([UUID(parent.id)], using="default")
     with CaptureQueriesContext(connection) as for_child:
-        copy_would_skip_parent([UUID(child.id)], using="default")
+        find_blocked_by_failed_parent([UUID(child.id)], using="default")
 
     assert len(for_child) == len(for_parent)
 

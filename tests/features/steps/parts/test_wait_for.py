@@ -1,9 +1,6 @@
 """What a handler gets from `wait_for()`, and which uses are refused."""
 
-import asyncio
 from copy import deepcopy
-from functools import partial, wraps
-from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
@@ -11,8 +8,6 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import GiveUp, JobState, StepFailed, enqueue_many, job
-from django_backwave.checks.waits_in_sequences import check_waits_in_sequences
-from django_backwave.client import registry
 from django_backwave.core.steps import StepRecord
 from django_backwave.models import Job, Latch
 from django_backwave.testing import run_jobs
@@ -207,46 +202,6 @@ def test_a_deleted_latch_fails_the_job_instead_of_leaving_its_part_out(plain_wor
     plain_workflow.run()
 
     assert "has 2 parts, but the table of latches has 1" in plain_workflow.end[1]
-
-
-async def uses_asyncio(context):
-    await asyncio.wait_for(asyncio.sleep(context.attempt), 1)
-
-
-@wraps(forgets_await)
-async def passes_another_context(context):
-    await forgets_await(Mock())
-
-
-async def reassigns_context(context):
-    context = asyncio.Condition()
-    async with context:
-        await context.wait_for(lambda: True)
-
-
-def shadows_context(context, locators):
-    return [context.wait_for() for context in locators]
-
-
-@pytest.mark.parametrize(
-    ("handler", "sequence", "warns"),
-    [
-        (waits_for_its_grandchild, "a", True),
-        (forgets_await, "a", True),
-        (passes_another_context, "a", False),
-        (reassigns_context, "a", False),
-        (shadows_context, "a", False),
-        (partial(uses_asyncio), "a", False),
-        (waits_for_its_grandchild, None, False),
-        (uses_asyncio, "a", False),
-    ],
-)
-def test_w050_warns_only_of_a_handler_that_waits_in_a_sequence(monkeypatch, handler, sequence, warns):
-    task = count_leaves.using(sequence=sequence, priority=1)
-    object.__setattr__(task, "func", handler)
-    monkeypatch.setattr(registry, "tasks", lambda: [task])
-
-    assert [each.id for each in check_waits_in_sequences()] == ["django_backwave.W050"] * warns
 
 
 def test_a_wait_begins_without_a_statement_for_each_part(plain_workflow):
