@@ -62,6 +62,7 @@ TENANT_LENGTH = 100
 #: The upper bounds of a limit's ``at_once``, ``starts`` and ``per`` (in seconds).
 MAX_AT_ONCE = 1000
 MAX_STARTS = 10**9
+SHORTEST_PERIOD = 0.001
 LONGEST_PERIOD = 31 * 24 * 3600
 
 #: The most limits that one job may have.

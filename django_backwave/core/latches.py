@@ -59,7 +59,7 @@ class ParentInShard(Parent):
     database: str
 
     def __reduce__(self) -> tuple[type[Parent], tuple[object, ...]]:
-        """Pickle as a plain ``Parent``, which the previous release can load."""
+        """Pickle as a plain ``Parent``, so that no stored pickle names this class."""
         return Parent, tuple(self)
 
 

@@ -39,7 +39,7 @@ class Attempt(models.Model):
     )
     # The value of ``Job.attempt`` during this attempt.
     number = models.PositiveIntegerField(_("number"))
-    # The attempt number that the handler saw; 0 if the handler never started. Older releases leave it null.
+    # The attempt number that the handler saw; 0 if the handler never started. Null means ``number``.
     start_number = models.IntegerField(_("start number"), null=True)
     worker = ExactCharField(_("worker"), max_length=WORKER_LENGTH)
     started_at = InstantField(_("started at"), null=True)

@@ -45,7 +45,7 @@ class Key(models.Model):
     occurrence = InstantField(_("occurrence"), null=True)
     written_at = InstantField(_("written at"), null=True)
     written_by = models.UUIDField(_("written by"), null=True)
-    owner = models.TextField(_("owner"), null=True)  # noqa: DJ001 - older releases don't write this column
+    owner = models.TextField(_("owner"), null=True)  # noqa: DJ001 - null means that no owner is recorded
     supersedes = models.BooleanField(_("supersedes"), null=True)
 
     objects = Readable.as_manager()
@@ -68,9 +68,9 @@ class Key(models.Model):
 
     @staticmethod
     def former_id_of(queue: str, key: str) -> UUID:
-        """Return the primary key that release 0.2 computed for a queue and key.
+        """Return the primary key of a key's twin, which ``former_enum_keys.py`` explains.
 
-        It differs from ``id_of`` for a ``(str, Enum)`` member, whose name 0.2 hashed instead of its value.
+        It differs from ``id_of`` for a ``(str, Enum)`` member, whose name it hashes instead of its value.
         """
         return _hash_to_uuid(f"{queue}\0{key}")
 

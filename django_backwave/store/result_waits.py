@@ -14,6 +14,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.models import Job, Key
 from django_backwave.store.database import clock, notify
+from django_backwave.store.database.copies import copy_connection
 from django_backwave.store.database.locking import skip_locked, write_transaction
 from django_backwave.store.database.server import is_behind_pooler
 
@@ -126,14 +127,15 @@ class JobEndListener:
         """Whether the job's end has been notified. Never blocks. Raises if the connection is lost."""
         return str(job_id) in self._subscription.read_payloads()
 
-    def wait_for(self, job_id: UUID, seconds: float) -> None:
-        """Wait up to ``seconds`` for a notification of the job's end. Raises if the connection is lost."""
+    def wait_for(self, job_id: UUID, seconds: float) -> bool:
+        """Return whether the job's end is notified within ``seconds``. Raises if the connection is lost."""
         end = clock.monotonic() + seconds
         with selectors.DefaultSelector() as selector:
             selector.register(self, selectors.EVENT_READ)
             while (left := end - clock.monotonic()) > 0:
                 if selector.select(left) and self.has_received_end(job_id):
-                    return
+                    return True
+        return False
 
     def close(self) -> None:
         """Close the connection. Any thread may call this, and repeated calls do nothing."""
@@ -145,7 +147,7 @@ class JobEndListener:
 
 def _dedicated_connection(alias: str) -> BaseDatabaseWrapper:
     """Return a new connection that is separate from the thread's own, unpooled, and without an age limit."""
-    connection = connections[alias].copy()
+    connection = copy_connection(connections[alias])
     settings: dict[str, Any] = connection.settings_dict
     settings |= {"AUTOCOMMIT": True, "CONN_MAX_AGE": None}
     settings["OPTIONS"].pop("pool", None)

@@ -125,7 +125,7 @@ def test_a_rollback_leaves_no_child_latch_or_flag():
     assert (Job.objects.get().latching, Latch.objects.count()) == (None, 0)
 
 
-def test_sweep_unblocks_the_child_of_a_parent_finished_by_an_older_release():
+def test_sweep_unblocks_the_child_of_a_parent_that_ended_without_freeing_it():
     parent = enqueue_job()
     child = enqueue_job(parent)
     Job.objects.filter(pk=parent.id).update(state=JobState.SUCCEEDED, finished_at=NOW)

@@ -9,7 +9,14 @@ from django_backwave import first_time
 from django_backwave.amqp.store import inbox
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
-from tests.amqp.support import Crash, crashing_at, make_delivery, payments, recorded_payments  # noqa: F401
+from tests.amqp.support import (  # noqa: F401
+    Crash,
+    crashing_at,
+    make_delivery,
+    payments,
+    recorded_payments,
+    with_and_without_batch,
+)
 from tests.store.races import race_in_rounds
 from tests.support.factories import second_connection
 
@@ -17,6 +24,7 @@ from tests.support.factories import second_connection
 pytestmark = [pytest.mark.guarantee("G17"), pytest.mark.django_db(transaction=True)]
 
 
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_duplicate_message_is_acked_without_effect(payments):
     payments.apply(make_delivery(1), make_delivery(2), make_delivery(1))
     payments.apply(make_delivery(2), make_delivery(3), make_delivery(1, redelivered=True))
@@ -24,6 +32,19 @@ def test_duplicate_message_is_acked_without_effect(payments):
     assert (recorded_payments(), len(payments.acked)) == ([1, 2, 3], 6)
 
 
+def test_each_message_is_committed_and_acked_before_the_next_one_begins(payments):
+    seen = []
+
+    with second_connection() as other:
+        payments.then = dict.fromkeys(
+            range(3), lambda: seen.append((recorded_payments(other), len(payments.acked)))
+        )
+        payments.apply(*map(make_delivery, range(3)))
+
+    assert seen == [([], 0), ([0], 1), ([0, 1], 2)]
+
+
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_an_ack_follows_the_commit_of_the_effect_or_of_the_job(payments):
     payments.fail(2)
     committed = {}
@@ -35,7 +56,7 @@ def test_an_ack_follows_the_commit_of_the_effect_or_of_the_job(payments):
     with second_connection() as other:
         payments.apply(make_delivery(1), make_delivery(2), make_delivery(3), ack=ack)
 
-    assert committed == {"m1": ([1, 3], 0), "m3": ([1, 3], 0), "m2": ([1, 3], 1)}
+    assert committed == {"m1": ([1], 0), "m2": ([1], 1), "m3": ([1, 3], 1)}
 
 
 @pytest.mark.parametrize(("point", "jobs"), [("receive: committed", 0), ("hand over: committed", 1)])
@@ -52,6 +73,7 @@ def test_a_message_whose_ack_was_lost_has_one_effect(payments, point, jobs):
     assert (recorded_payments(), Job.objects.count(), len(payments.acked)) == ([1], jobs, 1)
 
 
+@pytest.mark.usefixtures("with_and_without_batch")
 def test_concurrent_consumers_apply_a_duplicate_message_once(payments):
     def consume(order):
         return lambda round: payments.apply(*(make_delivery(20 * round + n) for n in range(20)[::order]))

@@ -270,7 +270,7 @@ def test_a_job_waits_for_a_part_that_was_cancelled_and_requeued_before_it_parked
 
 @pytest.mark.parametrize(
     ("if_failed", "operate", "state"),
-    [("wait", cancel_and_sweep, "cancelled"), ("run_anyway", cancel_and_requeue, "waiting")],
+    [("cancel", cancel_and_sweep, "cancelled"), ("run_anyway", cancel_and_requeue, "waiting")],
 )
 def test_a_job_does_not_pass_a_part_that_is_cancelled_just_after_its_commit(
     plain_workflow,  # noqa: F811
@@ -289,6 +289,15 @@ def test_a_job_does_not_pass_a_part_that_is_cancelled_just_after_its_commit(
     sweep()
 
     assert plain_workflow.end[0] == state
+
+
+def test_a_cancelled_part_fails_the_step_and_does_not_cancel_the_job(plain_workflow):  # noqa: F811
+    [part] = start_waiting(plain_workflow, 1)
+
+    cancel_and_sweep(part)
+    plain_workflow.run()
+
+    assert plain_workflow.end[0] == "dead-lettered"
 
 
 def test_a_replay_still_sees_the_failure_of_a_part_that_was_requeued(plain_workflow):  # noqa: F811

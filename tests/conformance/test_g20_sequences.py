@@ -2,15 +2,18 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 from django.db import connection, connections, transaction
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 
 from django_backwave import enqueue_many, operations
 from django_backwave.core.protocol import SettleVerdict
 from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.store.database.locking import limit_lock_wait
+from django_backwave.store.maintenance import retention
 from django_backwave.testing import run_jobs
 from tests.store.latches.support import enqueue_job, start_job
 from tests.store.sequences.support import atomic, job_states, limited, plain, planned_errors, sweep
@@ -54,6 +57,17 @@ def test_a_success_frees_the_next_job_without_a_sweep(task):
     run_jobs(limit=1)
 
     assert job_states(*jobs) == ["succeeded", "ready", "waiting"]
+
+
+def test_no_prune_lets_a_job_pass_a_dead_letter():
+    jobs = [plain.enqueue("a") for _ in range(2)]
+    planned_errors.append("dead")
+    run_and_get_ids()
+
+    retention.prune(keep_done=0, keep_dead=0, using="default", now=timezone.now() + timedelta(days=99))
+    sweep()
+
+    assert job_states(*jobs) == ["dead-lettered", "waiting"]
 
 
 @pytest.mark.parametrize("fate", ["retry", "snooze", "dead"])

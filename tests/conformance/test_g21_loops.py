@@ -1,6 +1,7 @@
 """G21: an atomic loop writes each row once. Any other loop skips no row, and repeats at most one batch."""
 
 import signal
+from uuid import UUID
 
 import pytest
 from django.db import DatabaseError, OperationalError, connection
@@ -9,6 +10,7 @@ from django_backwave import GiveUp, Snooze, operations
 from django_backwave.core.protocol import StopReason
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
+from tests.app.models import Voucher
 from tests.features.steps.loops.support import balances, create_accounts, credit, credit_then_raise, loop_over
 from tests.features.steps.loops.worker_support import (
     enqueue_loop,
@@ -34,10 +36,10 @@ def test_errors_repeat_no_atomic_write_and_otherwise_only_their_own_row(plain_wo
     assert (plain_workflow.end, balances()) == (("succeeded", 7), expected)
 
 
-def test_a_requeue_continues_after_the_last_committed_batch(plain_workflow):  # noqa: F811
+def test_a_requeue_continues_after_the_last_committed_row(plain_workflow):  # noqa: F811
     function = credit_then_raise({5: [GiveUp("no address")]})
     plain_workflow.start(loop_over(create_accounts(7), function, batch_size=3, atomic=True))
-    assert (plain_workflow.end[0], balances()) == ("dead-lettered", [1, 1, 1, 0, 0, 0, 0])
+    assert (plain_workflow.end[0], balances()) == ("dead-lettered", [1, 1, 1, 1, 0, 0, 0])
 
     operations.requeue([plain_workflow.result.id])
     plain_workflow.run()
@@ -105,6 +107,45 @@ def test_a_stop_ends_the_loop_after_the_current_row_without_a_failure(plain_work
     assert (plain_workflow.end[0], plain_workflow.row.failures, balances()) == (state, 0, [1, 0, 0])
 
 
+def test_a_stop_ends_a_plain_loop_within_its_page(plain_workflow):  # noqa: F811
+    accounts = create_accounts(3)
+
+    def handler(context):
+        def credit_and_cancel(account):
+            credit(account)
+            context._switch.request_stop(StopReason.CANCEL)
+
+        context.each("book", accounts, credit_and_cancel)
+
+    plain_workflow.start(handler, limit=1)
+
+    assert balances() == [1, 0, 0]
+
+
+def test_a_row_that_crashes_a_plain_loop_again_repeats_no_earlier_row(plain_workflow):  # noqa: F811
+    recorded, fail_once = [], credit_then_raise({1: [OSError()]})
+
+    def note_position(account):
+        recorded.append(plain_workflow.result.steps()[0].result)
+        fail_once(account)
+
+    plain_workflow.start(loop_over(create_accounts(3), note_position), until=DAY)
+
+    assert recorded == [0, 0, 1, 2]
+
+
+def test_a_loop_never_meets_the_rows_that_it_creates(plain_workflow):  # noqa: F811
+    originals, visited = Voucher.objects.bulk_create(Voucher(id=UUID(int=n)) for n in (10, 20, 30)), []
+
+    def renew(voucher):
+        visited.append(voucher)
+        Voucher.objects.create(id=UUID(int=voucher.pk.int + 1))
+
+    plain_workflow.start(loop_over(Voucher.objects.all(), renew, atomic=True))
+
+    assert visited == originals
+
+
 @pytest.mark.process
 def test_a_killed_atomic_loop_writes_each_row_once(tmp_path):
     create_accounts(12)
@@ -117,7 +158,7 @@ def test_a_killed_atomic_loop_writes_each_row_once(tmp_path):
 
 @pytest.mark.process
 @pytest.mark.needs("row_locks")
-def test_a_frozen_worker_cannot_commit_its_batch_after_a_takeover(tmp_path):
+def test_a_frozen_worker_cannot_commit_its_row_after_a_takeover(tmp_path):
     create_accounts(12)
     job = enqueue_loop("in_thread", tmp_path, stops=[7], atomic=True)
 

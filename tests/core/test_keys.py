@@ -18,7 +18,7 @@ from django_backwave.core.keys import (
 
 NAMES = frozenset({"shop.send_receipt", "send-receipt"})
 PENDING, STARTED, SETTLED = GenerationStage
-NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, UNLATCHED = Admission
+NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, OTHER_DATABASE, UNLATCHED = Admission
 
 
 def make_key_intent(on_conflict="return", window="forever"):

@@ -36,6 +36,22 @@ def test_jitter_shortens_the_delay_by_at_most_its_fraction():
     assert Backoff(base=100, jitter=0).delay(1, jitter=0.9) == 100
 
 
+@pytest.mark.parametrize(("base", "cap"), [(2, 300), (300, 300), (3600, 3600)])
+def test_the_default_cap_is_300_or_a_higher_base(base, cap):
+    backoff = Backoff(base=base)
+
+    assert backoff == Backoff(base=base, cap=cap)
+    assert backoff.delay(20, jitter=0.0) == cap
+
+
+def test_a_given_cap_applies_to_a_higher_base():
+    assert Backoff(base=3600, cap=300).delay(1, jitter=0.0) == 300
+
+
+def test_a_stored_job_keeps_its_cap():
+    assert Backoff.from_columns(3600.0, 300.0, 0.0).cap == 300
+
+
 def test_huge_failure_count_gives_the_cap_without_overflow():
     assert Backoff(base=10**9, cap=10**9).delay(10**6, jitter=0.0) == 10**9
     assert Backoff(base=1e-9, cap=300).delay(2**31, jitter=0.0) == 300

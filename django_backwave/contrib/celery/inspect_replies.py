@@ -152,8 +152,9 @@ def collect_worker_replies(command: dict[str, Any], jobs: QuerySet[Job]) -> list
     workers = live_workers(using=jobs_database())
     named = {each.name: each for each in workers}
     if destination := command.get("destination"):
-        # Health checks address a worker as celery@$HOSTNAME, so also match workers by the host part.
-        hosts = {each.host: each for each in workers}
+        # Health checks address a worker as celery@$HOSTNAME, so match a worker without -n by the host part.
+        named |= {each.celery_name: each for each in workers if each.celery_name}
+        hosts = {each.host: each for each in workers if not each.celery_name}
         found = {name: named.get(name) or hosts.get(name.rpartition("@")[2]) for name in destination}
         named = {name: worker for name, worker in found.items() if worker is not None}
     return [

@@ -78,6 +78,11 @@ class Message(NamedTuple):
         aware: datetime = maybe_make_aware(maybe_iso8601(given), project.app().timezone)
         return aware.astimezone(UTC)
 
+    def expiry_after_requeue(self, requeued_at: datetime | None) -> datetime | None:
+        """Return the expiry that is in force. A requeue removes an expiry that has passed by then."""
+        expiry = self.parse_datetime_header("expires")
+        return None if expiry and requeued_at and expiry <= requeued_at else expiry
+
     def is_same_work_as(self, other: Self) -> bool:
         """Whether two messages have the same queue, body, priority and headers, apart from retry metadata."""
         return self._comparison_key() == other._comparison_key()
@@ -161,3 +166,12 @@ def decode_stored_body(text: str) -> Any:
 def task_id_tag(task_id: object) -> str:
     """Return a task's id as the value of its job's tag."""
     return to_storable_text(str(task_id))[:TAG_VALUE_LENGTH]
+
+
+def read_stored_expiry(payload: str, requeued_at: datetime | None) -> datetime | None:
+    """Return the expiry that is in force for the task in a job's stored payload, if it has one."""
+    try:
+        message = Message.loads(decode_json(payload)["kwargs"]["message"], name="", queue="")
+        return message.expiry_after_requeue(requeued_at)
+    except (LookupError, TypeError, ValueError):  # a worker reports the damaged message
+        return None

@@ -76,6 +76,10 @@ class RevokedResultSweep(AddOn):
         self.sweeps_for = _find_cancel_requests
         self._reported: set[AttemptKey] = set()
 
+    def announced(self) -> dict[str, Any]:
+        """Put the name from ``-n`` into the worker's row, from which remote commands are answered."""
+        return {"celery_name": project.hostname()} if project.flags.get("hostname") else {}
+
     def sweep(self) -> SweepResult:
         """Store the results in the reporter thread, so that a slow result backend doesn't delay claims."""
         using = self.runtime.using

@@ -26,6 +26,7 @@ class PauseTracker:
 
     def __init__(self) -> None:
         self.known = False
+        self.is_briefly_unable = False
         self.queues: frozenset[str] = frozenset()
         self._paused: frozenset[str] = frozenset()
         self._unable: frozenset[str] = frozenset()
@@ -40,7 +41,7 @@ class PauseTracker:
         if isinstance(event, Paused):
             self.known, self.queues, self._paused = True, event.queues, event.names
         else:
-            self._unable = event.names
+            self._unable, self.is_briefly_unable = event.names, event.is_brief
         names = tuple(sorted(self._paused | self._unable))
         if names != self._names:
             self._names = names

@@ -3,14 +3,7 @@
 import json
 import re
 
-#: The characters that no database stores.
-NUL_AND_SURROGATES = re.compile("[\0\ud800-\udfff]+")
-
-#: Also those that MySQL's charset ``utf8`` lacks, such as emoji.
-FOUR_BYTE_CHARACTERS = re.compile("[\0\ud800-\udfff\U00010000-\U0010ffff]+")
-
-#: Also all others that some encoding lacks.
-NON_ASCII_CHARACTERS = re.compile("[^\x01-\x7f]+")
+_NON_ASCII = re.compile("[^\x00-\x7f]+")
 
 
 def to_storable_text(text: str) -> str:
@@ -18,11 +11,16 @@ def to_storable_text(text: str) -> str:
     return text.replace("\0", "\N{REPLACEMENT CHARACTER}").encode(errors="replace").decode()
 
 
-def escape_text(text: str, characters: re.Pattern[str]) -> str:
-    """Write these characters as Python's escapes, in text that only people read."""
-    return characters.sub(lambda found: ascii(found[0])[1:-1], text)
+def escape_text(text: str) -> str:
+    """Write NUL and all but ASCII as Python's escapes, in text that only people read."""
+    return text.replace("\0", r"\x00").encode("ascii", errors="backslashreplace").decode()
 
 
-def escape_json(text: str, characters: re.Pattern[str]) -> str:
-    """Write these characters as JSON's escapes, so that the text still decodes to the same value."""
-    return characters.sub(lambda found: json.dumps(found[0])[1:-1], text)
+def stored_forms(text: str) -> list[str]:
+    """Return what a search for text must match: the text, and its escaped form if that differs."""
+    return sorted({text, escape_text(text)})
+
+
+def escape_json(text: str) -> str:
+    """Write all but ASCII as JSON's escapes, so that the text still decodes to the same value."""
+    return _NON_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)

@@ -77,11 +77,6 @@ def is_valid_queue_name(text: str) -> bool:
     return 0 < len(text) <= QUEUE_LENGTH and "\0" not in text
 
 
-def is_simple_queue_name(name: str) -> bool:
-    """Whether a queue's name has no commas, line breaks or outer spaces."""
-    return name == name.strip() and "," not in name and len(name.splitlines()) <= 1
-
-
 def without_comma_lists(queues: Iterable[str]) -> list[str]:
     """Return a worker's queues for display, without redundant comma-separated names.
 

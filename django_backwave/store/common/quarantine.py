@@ -20,10 +20,10 @@ from django_backwave.logs import get_logger
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import EncodedJSON, InstantField, JSONTextField
 from django_backwave.models.readable import HasUnreadableValue, corruptible_fields, is_unreadable_error
-from django_backwave.store.common import end_columns
+from django_backwave.store.common import end_columns, permits
 from django_backwave.store.common.reactions import enqueue_reactions
 from django_backwave.store.database import clock
-from django_backwave.store.database.locking import write_transaction
+from django_backwave.store.database.locking import has_row_locks, lock_rows, write_transaction
 
 logger = get_logger("store")
 
@@ -117,7 +117,13 @@ def _quarantine_row(row: UnreadableJob, eligible: Q, at: datetime, using: str) -
         JobState.QUARANTINED, f"Could not be read, and was replaced: {old}.", at, using
     )
     with write_transaction(using):
-        count: int = _jobs_with_row_address(using).filter(eligible, address=row.address).update(**values)
+        job = _jobs_with_row_address(using).filter(eligible, address=row.address)
+        if has_row_locks(using):
+            running = list(lock_rows(job.filter(state=RUNNING), using=using).values_list("pk", flat=True))
+            revoked = permits.revoke(running, using=using, now=at)
+            if revoked.succeeded or revoked.committing:
+                return len(revoked.succeeded)
+        count: int = job.update(**values)
         if count:
             enqueue_reactions([values.get("id") or UUID(row.id)], using=using, now=at)
     if count:

@@ -13,6 +13,7 @@ from django.utils.module_loading import import_string
 
 from django_backwave import conf
 from django_backwave.base.ids import new_id
+from django_backwave.core import task_header
 from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.core.work import IS_REACTION, NewJob, from_json
 from django_backwave.logs import get_logger
@@ -39,7 +40,10 @@ def enqueue_reactions(job_ids: Collection[UUID], *, using: str, now: datetime | 
         for name in ("reaction", "headers")
     )
     new = [
-        job._replace(payload=encode_json({"args": [str(pk)], "kwargs": {}}), headers=job_headers)
+        job._replace(
+            payload=encode_json({"args": [str(pk)], "kwargs": {}}),
+            headers=task_header.remove_from_headers(job_headers),
+        )
         for pk, text, job_headers in dead.values_list("pk", own_reaction, headers)
         for job in _build_reactions(pk, text)
     ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -17,6 +16,7 @@ from django.db.models.functions import Coalesce
 from django_backwave.core.bounds import KEPT_ATTEMPTS, TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.core.outcome import Cancelled, Decision, ErrorInfo, Released, Snoozed, Unroutable, decide
 from django_backwave.core.protocol import Report
+from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.text.storable_text import escape_json, escape_text
 from django_backwave.core.work import AttemptKey
 from django_backwave.logs import get_logger
@@ -50,6 +50,7 @@ class Settlement(NamedTuple):
     unstarted: bool = False
     receives: bool = False  # the job begins to wait for an event
     parks: bool = False  # the job begins to wait for its parts
+    may_hold_permit: bool = False  # see ``permits.py``
 
     @property
     def job_id(self) -> UUID:
@@ -70,26 +71,29 @@ class Settlement(NamedTuple):
             texts += [error.class_path, error.message, error.traceback]
         return "".join(texts)
 
-    def escaped(self, characters: re.Pattern[str]) -> Settlement:
-        """Return a copy with these characters escaped. The output and the progress keep their values."""
+    def escaped(self) -> Settlement:
+        """Return a copy with all text but the tags in ASCII. The output and progress keep their values."""
         decision, error = self.decision, self.decision.error
         if error is not None:
             error = ErrorInfo(
-                class_path=escape_text(error.class_path, characters),
-                message=escape_text(error.message, characters),
-                traceback=escape_text(error.traceback, characters),
+                class_path=escape_text(error.class_path),
+                message=escape_text(error.message),
+                traceback=escape_text(error.traceback),
             )
         decision = decision._replace(
-            output=decision.output and escape_json(decision.output, characters),
-            cause=escape_text(decision.cause, characters),
+            output=decision.output and escape_json(decision.output),
+            cause=escape_text(decision.cause),
             error=error,
         )
+        return self._replace(decision=decision, progress=self.progress and escape_json(self.progress))
+
+    def with_escaped_tags(self) -> Settlement:
+        """Return a copy whose tags are in ASCII."""
         tags = tuple(
-            (escape_text(key, characters)[:TAG_KEY_LENGTH], escape_text(value, characters)[:TAG_VALUE_LENGTH])
+            (escape_text(key)[:TAG_KEY_LENGTH], escape_text(value)[:TAG_VALUE_LENGTH])
             for key, value in self.tags
         )
-        progress = self.progress and escape_json(self.progress, characters)
-        return self._replace(decision=decision, tags=tags, progress=progress)
+        return self._replace(tags=tags)
 
 
 def log_refused_record(settlement: Settlement, left_out: str, error: Exception) -> None:
@@ -119,8 +123,19 @@ def build_settlement(report: Report, *, unroutable_grace: float) -> Settlement:
     receives = parks = False
     if isinstance(outcome, Snoozed):
         receives, parks = outcome.receives, outcome.parts > 0
+    # A handler that has ignored its timeout still runs, so the driver has built its report.
+    may_hold_permit = report.may_hold_permit or decision.outcome is AttemptOutcome.TIMED_OUT
     return Settlement(
-        job.key, report, decision, recorded, report.tags, report.progress, unstarted, receives, parks
+        job.key,
+        report,
+        decision,
+        recorded,
+        report.tags,
+        report.progress,
+        unstarted,
+        receives,
+        parks,
+        may_hold_permit,
     )
 
 

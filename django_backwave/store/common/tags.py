@@ -3,10 +3,11 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from uuid import UUID
 
-from django.db.models import OuterRef, Subquery, Window
+from django.db.models import OuterRef, Q, Subquery, Window
 from django.db.models.functions import RowNumber
 
 from django_backwave.core.bounds import KEPT_TAGS
+from django_backwave.core.text.storable_text import stored_forms
 from django_backwave.models import Tag
 
 #: A tag's key and value. A tag that is only a label, such as "urgent", has an empty key.
@@ -35,7 +36,7 @@ def trim_tags(job_ids: Iterable[UUID], *, using: str) -> None:
 
 def find_jobs_by_tag(key: str, value: str, *, limit: int, using: str) -> list[UUID]:
     """Return the ids of up to ``limit`` jobs with a tag, newest first. This reads a single index range."""
-    tags = Tag.objects.using(using).filter(key=key, value=value).order_by("-job_id")
+    tags = Tag.objects.using(using).filter(_is_tag(key, value)).order_by("-job_id")
     return list(tags.values_list("job_id", flat=True)[:limit])
 
 
@@ -53,4 +54,13 @@ def any_tag_subquery() -> Subquery:
 
 def tagged_ids_subquery(key: str, value: str) -> Subquery:
     """Return a subquery for the ids of all jobs with this tag, for use in ``pk__in``."""
-    return Subquery(Tag.objects.filter(key=key, value=value).values("job_id"))
+    return Subquery(Tag.objects.filter(_is_tag(key, value)).values("job_id"))
+
+
+def _is_tag(key: str, value: str) -> Q:
+    """Match a tag, also if it was escaped because the database refused another tag of its attempt."""
+    return (
+        Q(key=key, value=value)
+        if f"{key}{value}".isascii()
+        else Q(key__in=stored_forms(key), value__in=stored_forms(value))
+    )

@@ -44,16 +44,6 @@ class RemoteCommitBounds(NamedTuple):
     most: int
 
 
-def is_writable(using: str) -> bool:
-    """Whether a connection to PostgreSQL, MySQL or MariaDB may write."""
-    if connections[using].vendor == "mysql":
-        names = ("read_only", "transaction_read_only", "tx_read_only")
-        return set(_run_show("VARIABLES", names, using, scope="SESSION").values()) <= {"OFF"}
-    with connections[using].cursor() as cursor:
-        cursor.execute("SHOW transaction_read_only")
-        return bool(cursor.fetchone()[0] == "off")
-
-
 def detect_cluster(using: str) -> Cluster | None:
     """Return the kind of cluster, if it can have several writers. Only MySQL and MariaDB are asked."""
     if connections[using].vendor != "mysql":
@@ -111,8 +101,8 @@ def _counter_epoch(status: dict[str, str]) -> tuple[str, str, int]:
     return node, members, int(uptime) - int(since_flush)
 
 
-def _run_show(section: str, names: tuple[str, ...], using: str, *, scope: str = "GLOBAL") -> dict[str, str]:
+def _run_show(section: str, names: tuple[str, ...], using: str) -> dict[str, str]:
     with connections[using].cursor() as cursor:
         listed = ", ".join(["%s"] * len(names))
-        cursor.execute(f"SHOW {scope} {section} WHERE Variable_name IN ({listed})", names)
+        cursor.execute(f"SHOW GLOBAL {section} WHERE Variable_name IN ({listed})", names)
         return {name.lower(): value for name, value in cursor.fetchall()}

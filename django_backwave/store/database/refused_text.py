@@ -1,13 +1,11 @@
 """Writes text that a database may refuse, for its characters or for its size."""
 
-import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
 from django.db import DataError, IntegrityError, connections
 
-from django_backwave.core.text.storable_text import FOUR_BYTE_CHARACTERS, NON_ASCII_CHARACTERS
 from django_backwave.store.database.errors import is_data_rejected
 from django_backwave.store.database.transactions import atomic_write
 
@@ -50,6 +48,11 @@ def may_lack_characters(using: str) -> bool:
     return bool(connection.vendor != "sqlite")
 
 
+def may_refuse_characters(text: str, *, using: str) -> bool:
+    """Whether the database may refuse this text for its characters."""
+    return not text.isascii() and may_lack_characters(using)
+
+
 def replaces_emoji_silently(using: str) -> bool:
     """Whether MySQL stores question marks for characters of four bytes. In strict mode it refuses them."""
     connection: Any = connections[using]
@@ -70,14 +73,14 @@ def write_directly_or_escaping[Record, Result](
     record: Record,
     *,
     text: str,
-    escape: Callable[[Record, re.Pattern[str]], Record],
+    escape: Callable[[Record], Record],
     using: str,
 ) -> Result:
-    """Call ``write(record)``, and escape characters after a refusal. ``text`` is all text of the record.
+    """Call ``write(record)``, and escape its text after a refusal. ``text`` is all text of the record.
 
     If the database can't lack any of these characters, this saves the savepoint that a refusal would need.
     """
-    if text.isascii() or not may_lack_characters(using):
+    if not may_refuse_characters(text, using=using):
         return write(record)
     return write_escaping_refused_text(write, record, escape=escape, using=using)
 
@@ -86,20 +89,17 @@ def write_escaping_refused_text[Record, Result](
     write: Callable[[Record], Result],
     record: Record,
     *,
-    escape: Callable[[Record, re.Pattern[str]], Record],
+    escape: Callable[[Record], Record],
     using: str,
 ) -> Result:
-    """Call ``write(record)``. While the database refuses its text, escape more characters and call it again.
+    """Call ``write(record)``. If the database refuses its text, call it again with ``escape(record)``.
 
-    Emoji are escaped first, so that text in other scripts stays readable where only those are refused.
-    An open transaction survives each refusal but the last.
+    An open transaction survives the first refusal.
     """
-    for characters in (FOUR_BYTE_CHARACTERS, NON_ASCII_CHARACTERS):
-        try:
-            with atomic_write(using) if connections[using].in_atomic_block else nullcontext():
-                return write(record)
-        except Exception as error:
-            if not is_text_refused(error):
-                raise
-        record = escape(record, characters)
-    return write(record)
+    try:
+        with atomic_write(using) if connections[using].in_atomic_block else nullcontext():
+            return write(record)
+    except Exception as error:
+        if not is_text_refused(error):
+            raise
+    return write(escape(record))

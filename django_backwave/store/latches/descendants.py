@@ -1,7 +1,7 @@
 """Finds the jobs that were cancelled only because of how a parent ended."""
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from itertools import batched
 from uuid import UUID
 
@@ -30,8 +30,12 @@ def cancelled_descendants(parent_ids: Collection[UUID], *, using: str) -> list[U
     return sorted(found)
 
 
-def restorable_jobs(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
-    """Return the cancelled jobs that no parent would cancel again after a requeue, parents first."""
+def restorable_jobs(job_ids: Collection[UUID], *, requeued: Iterable[UUID] = (), using: str) -> list[UUID]:
+    """Return the cancelled jobs that no parent would cancel again after a requeue, parents first.
+
+    The parents in ``requeued`` count as requeued, whatever their state is now.
+    """
+    harmless = set(requeued)
     blockers: dict[UUID, set[UUID]] = {id: set() for id in job_ids}
     children = defaultdict[UUID, list[UUID]](list)
     state = Subquery(Job.objects.filter(pk=OuterRef("parent_id")).values_list(queries.state_for_children()))
@@ -39,6 +43,8 @@ def restorable_jobs(job_ids: Collection[UUID], *, using: str) -> list[UUID]:
         latches = _latches_needing_success(using).filter(child_id__in=batch)
         rows = latches.values_list("child_id", "parent_id", "if_failed", state)
         for child, parent, if_failed, parent_state in rows:
+            if parent in harmless:
+                continue
             if parent_state in (None, CANCELLED) or cancels_child(if_failed, parent_state):
                 blockers[child].add(parent)
                 children[parent].append(child)

@@ -1,8 +1,8 @@
 """Latches that only order two generations of a key, so that a replacement's arguments run last.
 
 Each is stored as an ordinary "run_anyway" latch. A second latch for the same two jobs, with ORDER and already
-open, marks it. The older job doesn't count as a parent. This form was chosen for workers of release 0.4, and
-can't change, because the stored latches of waiting jobs have it.
+open, marks it. The older job doesn't count as a parent. This form can't change, because the stored latches
+of waiting jobs have it.
 
 An enqueue only writes these latches, because it must not lock a job that runs. The sweep then cancels an
 older job that waits to be tried again, but only once its replacement is due and has not expired. Until then

@@ -7,7 +7,7 @@ from uuid import UUID
 
 from django.db.models import Case, Exists, OuterRef, Q, QuerySet, SmallIntegerField, Subquery, When
 
-from django_backwave.core.latches import BY_HAND, HOLD, ORDER, IfFailed
+from django_backwave.core.latches import BY_HAND, ORDER
 from django_backwave.core.outcome import DONE_CAUSE
 from django_backwave.core.states import CANCELLED, SUCCEEDED, WAITING
 from django_backwave.models import Job, Latch
@@ -53,13 +53,6 @@ def state_for_children() -> Case:
     """Return an expression for a job's state, in which a job discarded as "done by hand" is SUCCEEDED."""
     done = When(state=CANCELLED, cause__startswith=DONE_CAUSE, then=SUCCEEDED)
     return Case(done, default="state", output_field=SmallIntegerField())
-
-
-def with_waiting_children(parents: Any) -> Any:
-    """Filter ``parents`` to those with a child that waits for their success, even after a failure."""
-    needing_success = shut_latches(parents.db).filter(if_failed__in=(IfFailed.WAIT, HOLD))
-    holding = needing_success.alias(state=related_job_column("child_id")).filter(state=WAITING)
-    return parents.alias(latch=any_latch_id(holding, "parent_id")).filter(latch__isnull=False)
 
 
 def lock_skipping_locked(ids: Collection[UUID], using: str) -> dict[UUID, int]:

@@ -145,17 +145,16 @@ def _free_or_cancel(child_ids: tuple[UUID, ...], using: str, now: datetime | Non
         shut = queries.any_latch_id(queries.shut_latches(using), "child_id")
         ids = [pk for pk, latch in locked.values_list("pk", shut) if latch is None]
         failures = Latch.objects.using(using).filter(child_id__in=ids, ended_as__in=REQUEUEABLE)
-        rows = failures.values_list(
-            "child_id", "parent_id", "if_failed", "ended_as", unblock.wait_step_of_child()
-        )
-        with_parts = {child for child, *_, wait_step in rows if wait_step is not None}
+        rows = failures.values_list(*unblock.LatchRow._fields, "ended_as", unblock.wait_step_of_child())
+        ends = {unblock.LatchRow._make(columns): JobState(state) for *columns, state, _ in rows}
+        with_parts = {child for _, _, child, *_, wait_step in rows if wait_step is not None}
+        failed = [each for each, state in ends.items() if not opens_latch(each.if_failed, state)]
         to_cancel = {
-            child: (parent, JobState(state))
-            for child, parent, if_failed, state, _ in rows
-            if state is not None and not opens_latch(if_failed, state)
+            each.child_id: (each.parent_id, ends[each])
+            for each in unblock.cancelling_latches(failed, with_parts, using)
         }
         at = clock.current_time(using, now)
         for (parent, state), children in unblock.group_by_key(to_cancel.items()).items():
-            unblock.cancel_children(children, parent, state, at, using, with_parts=with_parts)
+            unblock.cancel_children(children, parent, state, at, using)
         unblock.free_children(set(ids) - to_cancel.keys(), at, using)
     return ids

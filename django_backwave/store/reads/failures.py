@@ -13,6 +13,7 @@ from django_backwave.core.celery import RETRY
 from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.core.tally import ABANDONED
+from django_backwave.core.text.storable_text import stored_forms
 from django_backwave.models import Attempt, Job
 from django_backwave.models.fields import ExactTextField
 from django_backwave.models.readable import Readable
@@ -52,7 +53,8 @@ def failed_with(error: str) -> Q:
     """
     if not is_class_name(error):
         raise ValueError(f"error must be a class name such as 'Order.DoesNotExist', got {error!r:.80}.")
-    return Q(Regex(last_error_class_subquery(), rf"(^|(^|\.)[^A-Z.][^.]*\.){re.escape(error)}$"))
+    forms = "|".join(map(re.escape, stored_forms(error)))
+    return Q(Regex(last_error_class_subquery(), rf"(^|(^|\.)[^A-Z.][^.]*\.)({forms})$"))
 
 
 def error_class_expression() -> Case:

@@ -11,6 +11,7 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import Exists, OuterRef, Q
 
+from django_backwave import __version__
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
@@ -189,6 +190,16 @@ def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
     since = clock.add_seconds(clock.read(using, now), -MAX_SILENCE_SECONDS)
     alive = Worker.objects.using(using).filter(seen_at__gt=since)
     return list(alive.order_by("-seen_at").readable()[:MAX_WORKERS])
+
+
+def find_worker_without_permits(*, using: str) -> str | None:
+    """Return the name of a live worker that ignores permits, if there is one."""
+    workers = Worker.objects.using(using).only("seen_at", "version").readable()
+    older = [each for each in workers.exclude(version=__version__) if each.ignores_permits]
+    if not older:
+        return None
+    since = clock.add_seconds(clock.read(using), -MAX_SILENCE_SECONDS)
+    return min((each.name for each in older if to_utc(each.seen_at) > since), default=None)
 
 
 def live_consumers(at: datetime, *, using: str) -> list[Consumer]:

@@ -14,6 +14,7 @@ from uuid import UUID
 from django.db.models import TextField
 from django.db.models.functions import Cast
 
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.celery import SCHEMA
 from django_backwave.core.text.jsontext import encode_json
 from django_backwave.core.work import AttemptKey
@@ -70,7 +71,7 @@ def has_succeeded(key: AttemptKey, *, using: str) -> bool:
     """
     starts = Mark.objects.using(using).filter(name=STARTED)
     own_mark_ids = starts.filter(job_id=key.job_id).values_list("pk", flat=True)
-    # Search the JSON as text, because a mark written by version 0.3 may name two attempts.
+    # Search the JSON as text, because a stored mark may name two attempts.
     naming_attempt = starts.alias(text=Cast("result", TextField())).filter(
         text__contains=encode_json(_attempt_label(key))
     )
@@ -81,11 +82,11 @@ def _attempt_label(key: AttemptKey) -> str:
     return f"{key.job_hex}/{key.attempt}"
 
 
-def upsert_marks(attempts: Mapping[UUID, int], name: str, *, using: str) -> None:
+def upsert_marks(attempts: Mapping[UUID, int], name: str, *, using: str, now: datetime | None = None) -> None:
     """Insert or update the mark ``name`` of each job, with its attempt number. Lock the jobs' rows first."""
     if not attempts:
         return
-    rows, at = Mark.objects.using(using), clock.current_time(using)
+    rows, at = Mark.objects.using(using), clock.current_time(using, now)
     # Find the existing marks first, and update them by primary key. On MySQL, both alternatives would take a
     # gap lock: an UPDATE that matches no row, and a DELETE followed by an INSERT.
     old = dict(rows.filter(job_id__in=attempts, name=name).values_list("job_id", "pk"))
@@ -96,10 +97,16 @@ def upsert_marks(attempts: Mapping[UUID, int], name: str, *, using: str) -> None
     rows.bulk_create([each for each in new if each.job_id not in old])
 
 
-def mark_requeued(job_ids: Collection[UUID], *, using: str) -> None:
+def mark_requeued(job_ids: Collection[UUID], *, using: str, now: datetime | None) -> None:
     """Mark the Celery tasks among these jobs as requeued, so they may start again. Lock their rows first."""
     tasks = Job.objects.using(using).filter(pk__in=job_ids, schema=SCHEMA)
-    upsert_marks(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using)
+    upsert_marks(dict(tasks.values_list("pk", "attempt")), REQUEUED, using=using, now=now)
+
+
+def last_requeued_at(job_ids: Collection[UUID], *, using: str) -> dict[UUID, datetime]:
+    """Return the time of the last requeue by job id. Omits jobs that were never requeued."""
+    found = Mark.objects.using(using).filter(job_id__in=job_ids, name=REQUEUED)
+    return {job_id: to_utc(at) for job_id, at in found.values_list("job_id", "begun_at")}
 
 
 def read_marks(job_id: UUID, *, using: str) -> dict[str, int]:

@@ -1,7 +1,6 @@
 """Records when a worker last ran, for the threshold ``max_without_worker``.
 
-A worker deletes its own row at a clean exit. So it leaves the time in a second row of the alerts' table,
-which earlier releases don't read.
+A worker deletes its own row at a clean exit. So it leaves the time in a second row of the alerts' table.
 """
 
 from datetime import datetime

@@ -7,8 +7,7 @@ WAITING, so no claim sees them.
 
 The transaction that ends a head frees the next job, with ``advance_sequences`` or with the SQL of
 ``postgres/sequences.py``. The sweep reads the jobs' states to catch every other change of a head: an expiry
-in a claim, a prune, a worker of an earlier release, or a head that ended while the next job's enqueue was
-still uncommitted.
+in a claim, a prune, or a head that ended while the next job's enqueue was still uncommitted.
 
 The application's transaction may have any isolation level: see ``common/sequence_isolation.py``.
 
@@ -34,7 +33,12 @@ from django_backwave.store.sequences.append import (
     read_sequence_names,
     rejoin_after_requeue,
 )
-from django_backwave.store.sequences.heads import entries_in_order, find_waiting_heads, read_sequence_heads
+from django_backwave.store.sequences.heads import (
+    entries_in_order,
+    find_waiting_heads,
+    has_no_later_job,
+    read_sequence_heads,
+)
 
 __all__ = [
     "advance_after_cancel",
@@ -45,6 +49,7 @@ __all__ = [
     "entries_in_order",
     "find_jobs_in_locked_sequences",
     "find_waiting_heads",
+    "has_no_later_job",
     "lock_sequences",
     "read_sequence_heads",
     "read_sequence_names",

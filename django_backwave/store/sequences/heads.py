@@ -7,8 +7,9 @@ from uuid import UUID
 
 from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, When
 from django.db.models.functions import Coalesce
+from django.db.models.lookups import IsNull
 
-from django_backwave.core.states import CANCELLED
+from django_backwave.core.states import CANCELLED, UNFINISHED
 from django_backwave.models import Job, JobSequence, SequenceEntry
 from django_backwave.store.common import sequence_isolation
 from django_backwave.store.common.sequence_rows import DEEP_SEARCH_SIZE, LEFT_STATES, row_id_for
@@ -115,3 +116,13 @@ def job_state() -> Coalesce:
 def entries_with_job_state(using: str) -> QuerySet[SequenceEntry]:
     """Return all entries, with the alias ``state`` for the state of their jobs."""
     return SequenceEntry.objects.using(using).alias(state=job_state())
+
+
+def has_no_later_job(using: str) -> Q:
+    """Return the condition that no unfinished job stands behind a job in a sequence."""
+    entries: QuerySet[Any] = entries_with_job_state(using)
+    later = entries.filter(sequence_id=OuterRef("sequence_id"), pk__gt=OuterRef("pk"), state__in=UNFINISHED)
+    # Use scalar subqueries, because the planner might turn EXISTS into a join that reads all entries.
+    own = SequenceEntry.objects.using(using).filter(job_id=OuterRef("pk"))
+    holding = own.alias(later=Subquery(later.values("pk")[:1])).filter(later__isnull=False)
+    return Q(sequence=None) | Q(IsNull(Subquery(holding.values("pk")[:1]), True))

@@ -2,7 +2,13 @@
 
 from collections.abc import Sequence
 
-from django_backwave.core.outcome import CUT_OFF_MESSAGE, DATA_REFUSED, InDoubt
+from django_backwave.core.outcome import (
+    CUT_OFF_MESSAGE,
+    DATA_REFUSED,
+    RECOVERED_SUCCESS_MESSAGE,
+    InDoubt,
+    Succeeded,
+)
 from django_backwave.core.protocol import SettleVerdict
 from django_backwave.core.states import AttemptOutcome, JobState
 from django_backwave.core.work import AttemptKey
@@ -43,6 +49,7 @@ def _verdicts_from_history(
         .exclude(outcome=AttemptOutcome.ABANDONED.value)  # a sweep wrote that row, not this worker
         # A sweep also writes the releases that have this message.
         .exclude(outcome=AttemptOutcome.RELEASED.value, message=CUT_OFF_MESSAGE)
+        .exclude(outcome=AttemptOutcome.SUCCEEDED.value, message=RECOVERED_SUCCESS_MESSAGE)
         .values_list("job_id", "number", "outcome", "message")
     )
     recorded = {AttemptKey(job_id, number): (outcome, message) for job_id, number, outcome, message in rows}
@@ -56,7 +63,7 @@ def _verdicts_from_history(
 def _verdict_for_attempt_row(settlement: Settlement, outcome: str, message: str) -> SettleVerdict:
     if outcome == AttemptOutcome.CANCELLED.value:
         return SettleVerdict.CANCELLED
-    if outcome == AttemptOutcome.SUCCEEDED.value and isinstance(settlement.report.outcome, InDoubt):
+    if outcome == AttemptOutcome.SUCCEEDED.value and not isinstance(settlement.report.outcome, Succeeded):
         return SettleVerdict.LANDED
     return SettleVerdict.REFUSED if message.startswith(DATA_REFUSED.error.message) else SettleVerdict.APPLIED
 

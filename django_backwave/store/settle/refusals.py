@@ -5,6 +5,7 @@ A handler's work is done by then, so turning a success into a failure that is re
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from django_backwave.core.outcome import dotted_class_path, failure_for_refused
 from django_backwave.core.protocol import SettleVerdict
@@ -32,6 +33,19 @@ def write_refused_settlement(
     }
 
 
+def write_escaping_settlement[Result](
+    write: Callable[[Settlement], Result], settlement: Settlement, *, using: str
+) -> Result:
+    """Write a settlement, and escape its text if the database refuses that.
+
+    Searches compare tags, so those are escaped only if the database refuses the tags themselves.
+    """
+    write_text = partial(write_escaping_refused_text, write, escape=Settlement.escaped, using=using)
+    return write_escaping_refused_text(
+        write_text, settlement, escape=Settlement.with_escaped_tags, using=using
+    )
+
+
 def _write_most_detail(
     settlement: Settlement, write: WriteSettlement, using: str
 ) -> dict[AttemptKey, SettleVerdict]:
@@ -39,7 +53,7 @@ def _write_most_detail(
     refusals: list[Exception] = []
     for left_out, form in _forms_by_detail(settlement).items():
         try:
-            verdicts = write_escaping_refused_text(write, form, escape=Settlement.escaped, using=using)
+            verdicts = write_escaping_settlement(write, form, using=using)
         except Exception as error:
             if not is_data_rejected(error):
                 raise

@@ -19,8 +19,9 @@ from django_backwave.core.error_chains import add_error_note
 from django_backwave.core.frozen_errors import real_error
 from django_backwave.exceptions import GiveUp, Retry, Snooze
 from django_backwave.logs import get_logger
-from django_backwave.store.database.on_commit import on_commit_first
+from django_backwave.store.database.on_commit import CallbackContexts, SavedVariables, on_commit_first
 from django_backwave.store.database.open_transactions import is_testcase_block
+from django_backwave.store.settle.atomic import run_deferred_triggers
 from django_backwave.worker.running.errors import unwrap_group
 
 logger = get_logger("worker")
@@ -58,6 +59,32 @@ def call_with_hooks[T](around: Sequence[hooks.Hook], context: JobContext, functi
     if raised is not None:
         raise raised
     return returned[0]
+
+
+def call_with_hooks_in_transaction[T](
+    around: Sequence[hooks.Hook],
+    context: JobContext,
+    function: Callable[[], T],
+    *,
+    using: str,
+    runs_triggers: bool = True,
+) -> T:
+    """The version of ``call_with_hooks`` for a transaction that commits after the hooks have ended.
+
+    Its deferred triggers and its ``on_commit`` callbacks must still get what the hooks have set.
+    """
+    callbacks = CallbackContexts(using)
+
+    def call() -> T:
+        value = function()
+        if runs_triggers:
+            run_deferred_triggers(using)
+        callbacks.assign_new_callbacks(SavedVariables())
+        return value
+
+    value = call_with_hooks(around, context, call)
+    callbacks.bind_callbacks()
+    return value
 
 
 async def acall_with_hooks[T](

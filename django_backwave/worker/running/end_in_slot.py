@@ -1,14 +1,14 @@
 """Hands the report of an attempt's end to its slot, if the attempt has sent ``task_started`` there.
 
 Receivers come in pairs, such as one that activates a tenant and one that deactivates it. So ``task_finished``
-must come in the same thread and ``Context``, or the slot's next job would inherit that tenant.
+must come in the same thread and ``Context``, or its receiver could not undo what the first has done.
 """
 
 import threading
 from collections.abc import Callable
 from contextvars import Context
 
-from django_backwave.worker.running.guards import stray_loops
+from django_backwave.worker import clock
 
 #: While a slot waits for its attempt's settle, it checks this often whether that can still come.
 RECHECK_SECONDS = 0.5
@@ -19,15 +19,13 @@ class EndInSlot:
 
     def __init__(self, context: Context) -> None:
         self.context = context  # the one in which the receivers of ``task_started`` have run
-        self._report_end: Callable[[], bool] | None = None
+        self.reporting_since: float | None = None
+        self._report_end: Callable[[], None] | None = None
         self._settled = threading.Event()
         self._reported = threading.Event()
 
-    def hand_over(self, report_end: Callable[[], bool] | None) -> None:
-        """Wake the slot, and let it call ``report_end``. With None, the reporter reports the end.
-
-        ``report_end`` never raises, and returns whether all receivers of ``task_finished`` have run.
-        """
+    def hand_over(self, report_end: Callable[[], None] | None) -> None:
+        """Wake the slot, and let it call ``report_end``, which never raises. With None, the reporter does."""
         self._report_end = report_end
         self._settled.set()
 
@@ -35,9 +33,9 @@ class EndInSlot:
         """Wait for the settle, or until ``give_up`` returns True. Then report the end in this thread."""
         while not (give_up() or self._settled.wait(RECHECK_SECONDS)):
             pass
-        if self._report_end is None or not self._report_end():
-            # No receiver has cleared the thread-local values, as before a retry.
-            stray_loops.replace_this_thread()
+        if self._report_end is not None:
+            self.reporting_since = clock.monotonic()
+            self._report_end()
         self._reported.set()
 
     def wait_until_reported(self) -> None:

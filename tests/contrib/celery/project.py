@@ -203,6 +203,12 @@ def books(name, then=None):
     return name
 
 
+@app.task(name="books_and_confirms", backwave={"atomic": True})
+def books_and_confirms(name):
+    transaction.on_commit(lambda: note.delay("confirmed"))
+    return books(name)
+
+
 @app.task(name="keyed", backwave={"key": "receipt:{order_id}"})
 def keyed(order_id):
     return order_id

@@ -33,7 +33,7 @@ def test_a_tasks_connection_error_does_not_make_kombu_send_it_again(tasks, monke
         raise error_class("another service is down")
 
     monkeypatch.setattr(tasks.add, "run", lose_connection)
-    with run_jobs_immediately(), pytest.raises((error_class, OperationalError)) as caught:
+    with pytest.raises((error_class, OperationalError)) as caught, run_jobs_immediately():
         tasks.add.delay(1, 2)
 
     assert caught.type is error_class

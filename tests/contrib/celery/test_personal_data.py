@@ -88,6 +88,22 @@ def test_secret_behind_an_unhashable_decorator_is_refused(decorated_task):
         decorated_task(log_in, keeps_function=True).delay(MARKER)
 
 
+@pytest.mark.parametrize("keys", [(), (OLD_KEY,)])
+def test_of_all_missing_names_only_secret_refuses_text(tasks, decorated_task, settings, keys):
+    def log_in_lazily(token): ...
+    def greet_lazily(name): ...
+
+    log_in_lazily.__annotations__["token"] = "for_type_checkers.Secret"
+    greet_lazily.__annotations__["name"] = "for_type_checkers.Name"
+    use_keys(settings, *keys)
+
+    with pytest.raises(InvalidJob, match="outside TYPE_CHECKING"):
+        decorated_task(log_in_lazily, keeps_function=True).delay(MARKER)
+    tasks.app.tasks.unregister("decorated")
+    decorated_task(greet_lazily, keeps_function=True).delay("ana")
+    assert Job.objects.count() == 1
+
+
 def test_failed_search_with_keys_refuses_only_text(decorated_task, settings):
     use_keys(settings, OLD_KEY)
     task = decorated_task(log_in, keeps_function=False)

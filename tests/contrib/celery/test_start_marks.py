@@ -33,7 +33,7 @@ def test_mark_started_needs_a_valid_lease_and_no_pending_cancel():
 
 
 @pytest.mark.django_db
-def test_start_mark_from_release_0_3_records_two_earlier_successes():
+def test_stored_start_mark_may_record_two_earlier_successes():
     *earlier, last = (claimed_job(now=None) for _ in range(4))
     assert all(map(mark_started, earlier))
     names = json.dumps([f"{each.job_id.hex}/1" for each in earlier[:2]])

@@ -249,7 +249,7 @@ def test_retry_is_displayed_with_the_original_exception_class(tasks, caplog, pas
     assert error_class_of(Mock(error=error)) == "ConnectionError"
     ends = [each for each in caplog.records if getattr(each, "action", None) == "attempt_ended"]
     assert [each.error_class for each in ends] == ["builtins.ConnectionError"]
-    # Workers of 0.3.0 count a task's retries by this text.
+    # A task's retries are counted by this text, which stored attempts have.
     assert attempt.error_class == "django_backwave.contrib.celery.history.TaskRetry"
 
 

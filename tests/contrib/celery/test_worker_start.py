@@ -1,5 +1,6 @@
 """What a Celery project's worker does at its start, and the pool `solo`."""
 
+import json
 import signal
 from functools import partial
 
@@ -8,7 +9,9 @@ import pytest
 from django_backwave import JobState
 from django_backwave.models import Job
 from tests.contrib.celery.support import SETTINGS, wait_for_result, worker
+from tests.support.factories import ready_job
 from tests.support.processes import read_journal, run_command, wait_until
+from tests.worker.support import wait_for_state
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
@@ -23,6 +26,34 @@ def test_solo_runs_tasks_in_the_main_thread_and_clears_their_signals(tasks):
     assert read_journal(tasks.JOURNAL) == [f"init {process.pid}"]
     assert process.lines_with(f"process_shutdown {process.pid}")
     assert not process.lines_with("action=template_started") + process.lines_with("action=runner_started")
+
+
+def test_solo_keeps_its_main_thread_free_of_what_receivers_of_a_task_leave(tasks, tmp_path):
+    module = "tests.worker.tenant_tasks"
+
+    def run(name, tenant):
+        payload = json.dumps({"args": [str(tmp_path), tenant], "kwargs": {}})
+        job = ready_job(now=None, name=f"{module}.{name}", payload=payload)
+        return wait_for_state(job, JobState.SUCCEEDED).output
+
+    with worker("-P", "solo", BACKWAVE_TEST_MODULES=module) as process:
+        assert run("report_tenants", "left behind") == ["left behind"] * 3
+        assert run("report_tenants_as_job", None) == [None] * 3
+        assert wait_for_result(tasks.alarmed.delay()) == [process.pid, 0, False]
+
+
+def test_solo_goes_on_in_its_main_thread_while_a_receiver_of_a_task_hangs(tasks, tmp_path):
+    module = "tests.worker.tenant_tasks"
+    overrides = {"django_backwave.worker.reporting.reporter.HUNG_AFTER_SECONDS": 0.5}
+    payload = json.dumps({"args": [str(tmp_path), "finish hangs"], "kwargs": {}})
+    ready_job(now=None, name=f"{module}.report_tenants", payload=payload)
+
+    with worker("-P", "solo", overrides=overrides, BACKWAVE_TEST_MODULES=module) as process:
+        wait_until(lambda: "finish hangs" in read_journal(tmp_path / "journal"))
+        assert wait_for_result(tasks.alarmed.delay()) == [process.pid, 0, False]
+        (tmp_path / "go").touch()
+        wait_until(lambda: read_journal(tmp_path / "journal")[-1].startswith("deactivated"))
+        assert wait_for_result(tasks.alarmed.delay()) == [process.pid, 0, False]
 
 
 @pytest.mark.slow

@@ -6,13 +6,14 @@ from uuid import UUID
 import pytest
 
 from django_backwave import JobState, operations
-from django_backwave.exceptions import InvalidJob, LikelyMistake
+from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Action, Job
 from django_backwave.operations import RequeueResult
 from django_backwave.store.latches import descendants
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.operate import bulk
 from tests.admin.conftest import admin_url, page_messages, staff_client
+from tests.admin.forms import confirm_all
 from tests.store.latches.support import (
     FATAL,
     enqueue_job,
@@ -152,16 +153,14 @@ def test_concurrent_requeues_of_two_parents_restore_their_child():
     assert set(job_states(*children).split()) == {"waiting"}
 
 
-def test_requeue_matching_without_state_warns_only_of_manually_cancelled_jobs():
+def test_requeue_matching_without_state_restores_children_but_no_other_cancelled_job():
     child, stopped = child_cancelled_on_failure(parent := enqueue_job()), enqueue_job()
     fail_and_sweep(parent)
-    operations.requeue_matching(name="step")
-    assert job_states(child) == "waiting"
     stopped.cancel()
-    assert not operations.requeue_matching(state=[JobState.DEAD_LETTERED, JobState.QUARANTINED]).counts
 
-    with pytest.warns(LikelyMistake, match=f"the job {stopped.id} of step, which was cancelled"):
-        operations.requeue_matching(name="step")
+    operations.requeue_matching(name="step")
+    assert job_states(parent, child, stopped) == "ready waiting cancelled"
+    operations.requeue_matching(name="step", state=[JobState.DEAD_LETTERED, JobState.CANCELLED])
 
     assert job_states(stopped) == "ready"
 
@@ -190,8 +189,6 @@ def test_discard_with_done_unblocks_the_children(discard):
     )
     grandchild = enqueue_job(cancelled)
     fail_and_sweep(parent)
-    with pytest.raises(LikelyMistake, match=f"{parent.id} of step cancels the jobs that wait for it"):
-        discard(parent)
     with pytest.raises(InvalidJob, match="done must be True, False or None"):
         discard(parent, done="no")
 
@@ -202,6 +199,16 @@ def test_discard_with_done_unblocks_the_children(discard):
     assert job_states(patient, cancelled, later, of_two, grandchild) == "ready ready ready waiting waiting"
     assert Job.objects.get(pk=parent.id).cause.startswith("discarded: done by hand: ")
     assert Action.objects.get().result == "done by hand"
+
+
+def test_discard_without_done_cancels_the_children():
+    child = enqueue_job(parent := enqueue_job())
+    fail_and_sweep(parent)
+
+    parent.discard()
+    sweep()
+
+    assert job_states(child) == "cancelled"
 
 
 def test_child_of_two_dead_letters_is_ready_once_both_are_discarded_as_done():
@@ -231,17 +238,20 @@ class TestInTheAdmin:
             "1 requeued",
         ]
 
-    def test_requeue_all_offers_to_leave_cancelled_jobs_out(self, root):
+    def test_requeue_all_takes_cancelled_jobs_only_if_filtered_by_that_state(self, root):
         child, stopped = child_cancelled_on_failure(parent := enqueue_job()), enqueue_job()
         fail_and_sweep(parent)
-        assert "spare_cancelled" not in root.get(admin_url("job", "matching_requeue")).text
         stopped.cancel()
-        assert 'name="spare_cancelled" checked' in root.get(admin_url("job", "matching_requeue")).text
+        address = admin_url("job", "matching_requeue")
+        assert "<strong>1 job</strong>" in root.get(address).text
+        assert "This also requeues 1 job that was cancelled" in root.get(address).text
 
-        page = root.post(admin_url("job", "matching_requeue"), {"spare_cancelled": "on"}, follow=True)
+        page = confirm_all(root, address, follow=True)
 
-        assert page_messages(page) == ["2 requeued, cancelled and expired jobs left out"]
+        assert page_messages(page) == ["2 requeued"]
         assert job_states(parent, child, stopped) == "ready waiting cancelled"
+        confirm_all(root, f"{address}?state=cancelled")
+        assert job_states(stopped) == "ready"
 
     @pytest.mark.parametrize(("form", "state"), [({"done": "on"}, "ready"), ({}, "cancelled")])
     def test_admin_discard_done_checkbox_decides_whether_the_child_runs(self, root, form, state):
@@ -253,14 +263,16 @@ class TestInTheAdmin:
 
         assert job_states(child) == state
 
-    def test_admin_discard_all_keeps_the_done_flag_between_batches(self, root, monkeypatch):
+    def test_admin_discard_all_keeps_the_done_flag_between_batches(self, root, monkeypatch, clock):
         monkeypatch.setattr(bulk, "BATCH_SIZE", 1)
         monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_BATCHES", 1)
+        fail_and_sweep(enqueue_job())
+        clock.advance(seconds=1)
         child = enqueue_job(parent := enqueue_job())
         fail_and_sweep(parent)
 
-        page = root.post(admin_url("job", "matching_discard"), {"done": "on"})
+        page = confirm_all(root, admin_url("job", "matching_discard"), {"done": "on"})
         sweep()
 
-        assert '<input type="hidden" name="done" value="on">' in page.text
+        assert '<input type="checkbox" name="done" checked>' in page.text
         assert job_states(child) == "ready"

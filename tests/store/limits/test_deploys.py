@@ -1,4 +1,4 @@
-"""The worker's code decides which gates a job passes, whatever lane an earlier release has put it in."""
+"""The worker's code decides which gates a job passes, whatever lane it is stored in."""
 
 from collections import Counter
 from functools import partial
@@ -83,7 +83,9 @@ def test_limit_named_by_an_enum_member_uses_its_value(options: dict[str, object]
     task = redefined_task(push, **options)
     former, _ = enqueue_for_tenants(task, "aa")
     assert "Size" not in Job.objects.get(pk=former.id).lane
-    Job.objects.filter(pk=former.id).update(lane=f"{Size.LARGE}/a")  # as 0.2.0 stores it
+    Job.objects.filter(pk=former.id).update(
+        lane=f"{Size.LARGE}/a"
+    )  # a stored lane may have the member's name
 
     assert_jobs_run_serially(ManualWorker([task]), 2)
 
@@ -128,7 +130,7 @@ def test_renamed_job_shares_one_limit_across_old_and_new_lanes():
     )
 
 
-@pytest.mark.parametrize("jobs", [["single"], None], ids=["this release", "0.2.0"])
+@pytest.mark.parametrize("jobs", [["single"], None], ids=["jobs recorded", "jobs not recorded"])
 def test_limit_override_is_copied_once_to_a_renamed_job(jobs, caplog):
     ManualWorker([single]).start()
     operations.set_limit("single", at_once=0, actor="ana")

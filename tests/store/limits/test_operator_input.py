@@ -7,6 +7,7 @@ from django.contrib.admin.utils import quote
 
 from django_backwave import models, operations, why
 from django_backwave.core.outcome import Snoozed
+from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Action
 from tests.admin.conftest import admin_url, page_messages, staff_client
 from tests.monitoring.support import visible_text
@@ -93,13 +94,13 @@ def test_set_limit_does_not_normalize_the_name_of_an_existing_tenant(name):
 
 
 @pytest.mark.parametrize("each", ["7", "Tenant:7"])
-def test_set_limit_warns_of_a_tenant_that_does_not_match_the_each_format(each, caplog):
+def test_set_limit_refuses_a_tenant_that_does_not_match_the_each_format(each):
     enqueue_for_tenants(export, [7])
 
-    assert operations.set_limit("export", each=each, at_once=0)
-    assert caplog.messages[-1].endswith(
-        f"'tenant:{{tenant}}', with the job's arguments filled in, got {each!r}."
-    )
+    with pytest.raises(InvalidJob, match=f"'tenant:{{tenant}}', with the job's arguments .* got {each!r}"):
+        operations.set_limit("export", each=each, at_once=0)
+
+    assert not models.Limit.objects.filter(set_at_once=0).exists()
 
 
 def test_reset_limit_removes_an_override_that_does_not_match_the_each_format(clock):

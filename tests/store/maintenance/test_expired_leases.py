@@ -289,7 +289,7 @@ def test_sweep_takes_at_most_one_query_per_lease_plus_a_constant(django_assert_m
     for _ in range(20):
         job_with_expired_lease()
 
-    with django_assert_max_num_queries(20 + 6):
+    with django_assert_max_num_queries(20 + 7):
         assert len(expire_leases()) == 20
 
 

@@ -14,4 +14,5 @@ RELEASES = {
     "1.0.0": "0032_sequences",
     "1.1.0": "0032_sequences",
     "1.2.0": "0032_sequences",
+    "2.0.0": "0032_sequences",
 }

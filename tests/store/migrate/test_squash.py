@@ -146,6 +146,13 @@ def test_sqlmigrate_shows_the_indexes(name):
     assert "CREATE INDEX" in call_command("sqlmigrate", APP, name, stdout=io.StringIO())
 
 
+def test_sqlmigrate_gives_each_table_of_the_squashed_migration_a_heading():
+    sql = call_command("sqlmigrate", APP, SQUASHED, stdout=io.StringIO())
+
+    assert "-- Create model Worker\n" in sql
+    assert sql.count("-- Create model ") == sql.count("CREATE TABLE ")
+
+
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     ("dependency", "start"),

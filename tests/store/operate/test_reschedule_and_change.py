@@ -208,5 +208,6 @@ def test_result_enums_have_exactly_the_expected_values():
         "running",
         "already finished",
         "in sequence",
+        "past expiry",
     }
     assert {result.value for result in ChangeResult} == {"changed", "running", "already finished", "keyed"}

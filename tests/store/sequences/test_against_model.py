@@ -107,8 +107,9 @@ class SequenceReferenceModel:
 
     def prune(self):
         retention.prune(keep_done=0, keep_dead=0, using="default", now=timezone.now() + timedelta(days=9))
-        while ended := self.one("cancelled", "dead"):
-            self.move(*ended, "gone")
+        for id, state in list(self.state.items()):
+            if state == "cancelled" or (state == "dead" and self.lines[self.customer[id]] == [id]):
+                self.move(id, "gone")
 
     def take_steps(self, weights, count):
         steps = self.random.choices(list(weights), list(weights.values()), k=count)

@@ -45,7 +45,7 @@ def test_why_advises_to_wait_if_the_keys_other_job_is_in_another_sequence():
     dead = dead_letter(task)
     task.using(sequence="other").enqueue("a")
 
-    assert why(dead).reasons[-1].remedy == "Wait for that job, or cancel it."
+    assert why(dead).reasons[-1].remedy.startswith("Wait for that job, or cancel it.")
 
 
 def test_why_advises_workers_or_a_priority_for_a_sequence_in_a_busy_queue(clock):

@@ -426,7 +426,7 @@ def test_sqlite_write_lock_is_held_even_without_transaction_mode(monkeypatch):
 @pytest.mark.only_on("sqlite")
 def test_an_atomic_step_does_not_begin_under_another_workers_lease():
     step = atomic.atomic_step_transaction(
-        claimed_job(now=None), lambda _: True, worker=OTHER_WORKER, using="default", waits=bool
+        claimed_job(now=None), lambda *_: True, worker=OTHER_WORKER, using="default", waits=bool
     )
 
     with pytest.raises(LeaseGone), step:

@@ -7,7 +7,7 @@ import json
 import pytest
 from hypothesis import given
 
-from django_backwave.client.payload import encode_mark_result, encode_output
+from django_backwave.client.arguments.payload import encode_mark_result, encode_output
 from django_backwave.core.text.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob
 from tests.client.arguments.support import encode_arguments

@@ -127,7 +127,7 @@ FENCE = [
     Mutant(
         "completion that leaves constraints to the commit",
         "store/postgres/complete.py",
-        '"SET CONSTRAINTS ALL IMMEDIATE", ',
+        '"SET CONSTRAINTS ALL IMMEDIATE",',
         "",
         POSTGRES,
         ("settle/test_atomic",),
@@ -493,8 +493,8 @@ AHEAD = [
             (
                 "claims during a withdrawal",
                 "core/driver/driver.py",
-                "if self._withdrawing or not self._pauses.known:",
-                "if not self._pauses.known:",
+                "if self._withdrawing or not self._pauses.known or",
+                "if not self._pauses.known or",
             ),
             (
                 "slots for those who wait",
@@ -629,12 +629,46 @@ BRIDGE = [
             "test_g17_messages_in",
         ),
         (
+            "messages share a transaction unasked",
+            "amqp/consuming/applier.py",
+            "min(receiver.batch, max_batch_size)",
+            "max_batch_size",
+            "test_g17_messages_in",
+        ),
+        (
+            "a failed batch is not tried message by message",
+            "amqp/consuming/applier.py",
+            "if len(batch) == 1:",
+            "if True:",
+            "../amqp/test_receiving",
+        ),
+        (
+            "a message may crash every consumer",
+            "amqp/consuming/applier.py",
+            'self._hand_over(known, "a consumer ended while it tried this message")',
+            "self._apply_new([known])",
+            "../amqp/test_receiving",
+        ),
+        (
             "a sequence is sent backwards",
             "amqp/store/message_sequences.py",
             'order_by("sequence", "pk")',
             'order_by("sequence", "-pk")',
             "test_g16_messages_out",
         ),
+    ]
+] + [
+    Mutant(
+        f"{name} on PostgreSQL",
+        "amqp/store/inbox.py",
+        old,
+        new,
+        POSTGRES,
+        ("../conformance/test_g17_messages_in", "../amqp/test_receiving"),
+    )
+    for name, old, new in [
+        ("a copy is applied", "ON CONFLICT DO NOTHING", "ON CONFLICT (id) DO UPDATE SET digest = 0"),
+        ("a message with a job is applied", "k.id = m.key_id AND", "false AND"),
     ]
 ]
 
@@ -684,8 +718,8 @@ STEPS = [
         (
             "step's transaction commits though the fence refused",
             "store/settle/atomic.py",
-            "if not write(began):\n                raise LeaseGone",
-            "write(began)",
+            "if not write(began, permit):\n                raise LeaseGone",
+            "write(began, permit)",
         ),
         (
             "step's reset of the failures past the fence",
@@ -766,12 +800,7 @@ PARTS = [
 LOOPS = [
     Mutant(f"loop {name}", f"features/steps/{file}.py", old, new, SQLITE, ("../conformance/test_g21_loops",))
     for name, file, old, new in (
-        (
-            "batch outside its position's transaction",
-            "loops/row_loop",
-            "step, atomic=self._atomic)",
-            "step, atomic=False)",
-        ),
+        ("row outside its position's transaction", "loops/atomic_loop", "atomic=True)\n", "atomic=False)\n"),
         (
             "resumed from its start",
             "loops/row_loop",
@@ -782,26 +811,46 @@ LOOPS = [
         ("position erased by an error", "store/marks", 'del values["result"]', "pass"),
         (
             "position past unfinished rows",
-            "loops/row_loop",
-            "len(keys), keys[-1])",
-            "len(keys), list(page)[-1])",
+            "loops/plain_loop",
+            "after=keys[-1]",
+            "after=self._page[-1][0] if self._page else keys[-1]",
         ),
-        ("commits half of a row", "loops/row_loop", "if self._atomic or not finished", "if not finished"),
-        ("repeats the rows before an error", "loops/row_loop", "if self._atomic or not finished", "if True"),
+        ("repeats the rows before an error", "loops/plain_loop", "if not finished or", "if True or"),
         (
-            "resumed with a whole batch",
-            "loops/row_loop",
-            "(was_interrupted or interrupts_for_test)",
-            "interrupts_for_test",
+            "resumed with a whole page",
+            "loops/plain_loop",
+            "self._position.done < self._singly_until",
+            "False",
         ),
-        (
-            "ignores a stop within a batch",
-            "loops/row_loop",
-            "must_run_now or self._is_asked_to_stop()",
-            "must_run_now",
-        ),
-        ("without its last row", "loops/keyset", '"lte", last', '"lt", last'),
+        ("ignores a stop within a page", "loops/plain_loop", " or self._is_asked_to_stop()", ""),
+        ("without its last row", "loops/keyset", '"lte", last) &', '"lt", last) &'),
+        ("meets its own rows", "loops/keyset", "return isinstance(field, AutoField)", "return True"),
     )
+] + [
+    Mutant(
+        "loop position without the fence on PostgreSQL",
+        "features/steps/store/loops.py",
+        "{fence.single_job_guard_sql(now_sql)}",
+        "j.id = %(id)s",
+        POSTGRES,
+        ("../conformance/test_g21_loops",),
+    ),
+    Mutant(
+        "loop chooses a repeated list again",
+        "features/steps/loops/list_loop.py",
+        "_Batch.recorded_in(step, after=self._position.after)",
+        "None",
+        SQLITE,
+        ("../features/steps/loops/test_repeated_lists",),
+    ),
+    Mutant(
+        "loop lists only its first chunk of keys",
+        "features/steps/loops/row_sources.py",
+        "if len(keys) == key_list.CHUNK_SIZE:",
+        "if False:",
+        SQLITE,
+        ("../features/steps/loops/test_key_list",),
+    ),
 ]
 
 SEQUENCES = [
@@ -854,6 +903,58 @@ SEQUENCE_STATEMENT = [
     )
 ]
 
+_PERMITS = "store/common/permits.py"
+
+PERMITS = [
+    Mutant(name, file, old, new, POSTGRES, ("../conformance/test_g23_permits",))
+    for name, file, old, new in (
+        (
+            "permit granted past the fence",
+            _PERMITS,
+            "    if at is None or not",
+            "    at = at or clock.read(using)\n    if not",
+        ),
+        ("permit granted over a used one", _PERMITS, ".allows_ending(key.job_id):", ":"),
+        ("permit used by another job", _PERMITS, "job_id=permit.key.job_id, ", ""),
+        ("permit used by another attempt", _PERMITS, ", attempt=permit.key.attempt", ""),
+        ("permit used twice", _PERMITS, "permit.lease_end()), done_at=None", "permit.lease_end())"),
+        (
+            "permit used after the lease",
+            _PERMITS,
+            "LessThan(clock.current_time(using), permit.lease_end()), ",
+            "",
+        ),
+        ("revoked permit kept", _PERMITS, "rows.filter(pk=permit_id)._raw_delete(using)", "pass"),
+        ("locked permit taken for revoked", _PERMITS, "    revoked.committing.update(found.values())\n", ""),
+        ("used permit taken for unused", _PERMITS, "if output is not None:", "if False:"),
+        (
+            "sweep ignores permits",
+            "store/maintenance/expire.py",
+            "revoke([lease.pk for lease in leases]",
+            "revoke([]",
+        ),
+        (
+            "release ignores permits",
+            "store/claim/release.py",
+            "revoke([key.job_id for key in unknown]",
+            "revoke([]",
+        ),
+        ("quarantine ignores permits", "store/common/quarantine.py", "revoke(running", "revoke([]"),
+        (
+            "timeout ignores permits",
+            "store/common/settlements.py",
+            " or decision.outcome is AttemptOutcome.TIMED_OUT\n",
+            "\n",
+        ),
+        (
+            "settle ignores a report's permit",
+            "store/common/settlements.py",
+            "= report.may_hold_permit or ",
+            "= ",
+        ),
+    )
+]
+
 MUTANTS = [
     *FENCE,
     *SWEEP,
@@ -874,6 +975,7 @@ MUTANTS = [
     *LOOPS,
     *SEQUENCES,
     *SEQUENCE_STATEMENT,
+    *PERMITS,
 ]
 
 

@@ -34,6 +34,7 @@ class Parts:
         self._numbers = count(100)
         self._uncommitted = {}  # by their store calls
         self._waits = {}  # by their jobs, until the step is done
+        self._failed = {}  # by their jobs: the last wait that a part has failed, which a requeue may reopen
         self._committed, self._forced = set(), set()  # jobs with the names of their steps
         self._requeued = set()
         self._seen_states = {}
@@ -71,6 +72,7 @@ class Parts:
         marks = self.world.step_oracles.marks
         if (wait := self._uncommitted.get(call)) and new.jobs.keys() & wait.new:
             self._began(self._uncommitted.pop(call), new, marks)
+        self._resume_reopened_waits(marks)
         for job, wait in list(self._waits.items()):
             if job not in new.jobs:
                 del self._waits[job]
@@ -79,7 +81,13 @@ class Parts:
             elif call.kind == "requeue" and old.jobs[job].state > SUCCEEDED > new.jobs[job].state:
                 self._requeued.add(job)
             elif (mark := marks.get((job, wait.step))) and mark.done_at is not None:
-                self._ended(self._waits.pop(job))
+                (self._ended_with_error if mark.error else self._ended)(self._waits.pop(job))
+
+    def _resume_reopened_waits(self, marks):
+        for job, wait in list(self._failed.items()):
+            if (mark := marks.get((job, wait.step))) and mark.done_at is None:
+                self._waits[job] = self._failed.pop(job)
+                self._forced.discard((job, wait.step))
 
     def _began(self, wait, new, marks):
         place = wait.job, wait.step
@@ -110,6 +118,15 @@ class Parts:
             if not (ends and wait.policy == "run_anyway"):
                 self._says(wait.job, f"{wait.step} has ended before {part[:8]} allows it")
 
+    def _ended_with_error(self, wait):
+        self.world.saw("step failed by a part")
+        self._failed[wait.job] = wait
+        ends = [self.world.graph.ends[part] for part in wait.parts]
+        if wait.policy != "wait" or not any(state > SUCCEEDED for states in ends for state in states):
+            self._says(wait.job, f"{wait.step} has failed, and no part has made it")
+        if not all(ends) and (wait.job, wait.step) not in self._forced:
+            self._says(wait.job, f"{wait.step} has failed before all its parts have ended")
+
     # For the other oracles.
 
     def _failed_states(self, wait):
@@ -119,16 +136,20 @@ class Parts:
 
     def may_cancel(self, job):
         """Whether a part's present state cancels this job. A part that was requeued doesn't."""
-        if job not in self._waits or not (failed := self._failed_states(self._waits[job])):
+        wait = self._waits.get(job)
+        if wait is None or wait.policy != "cancel" or not self._failed_states(wait):
             return False
         self.world.saw("cancelled by a part")
-        return CANCELLED in failed or self._waits[job].policy == "cancel" or self.world.graph.pruning
+        return True
 
     def is_held(self, job):
         """Whether a job rightly waits for an operator."""
         wait = self._waits.get(job)
         if wait is None or self.world.oracles.dump.jobs[job].state != WAITING:
             return False
-        if failed := self._failed_states(wait):
-            return job in self._requeued or (wait.policy == "wait" and CANCELLED not in failed)
-        return any(map(self.is_held, wait.shared))
+        failed = self._failed_states(wait)
+        if failed and job in self._requeued:
+            return True
+        if failed and wait.policy == "cancel":
+            return False
+        return bool(failed - {CANCELLED}) or any(map(self.is_held, wait.shared))

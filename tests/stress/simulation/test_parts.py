@@ -13,6 +13,7 @@ SITUATIONS = {
     "step done: parts",
     "went on after a failed part",
     "cancelled by a part",
+    "step failed by a part",
     "circular wait refused",
 }
 

@@ -59,10 +59,11 @@ def guard_sql_without_expiry(now_sql):
 
 def reopen_all(job_ids, *, using):
     steps.step_marks(job_ids, using).update(done_at=None)
+    return []
 
 
 def commits_anyway(job, write, **given):
-    return atomic.atomic_step_transaction(job, lambda now: write(now) or True, **given)
+    return atomic.atomic_step_transaction(job, lambda *args: write(*args) or True, **given)
 
 
 def newest_first(job_id, using):

@@ -1,4 +1,4 @@
-"""Atomic work runs at READ COMMITTED, and a project that has asked for a stricter level is told so."""
+"""Atomic work runs at the project's isolation level."""
 
 from functools import partial
 from unittest import mock
@@ -10,13 +10,13 @@ from django_backwave import job
 from django_backwave.amqp import on_message, receivers
 from django_backwave.checks import check_handlers
 from django_backwave.client import builtin_jobs
-from django_backwave.store.database import isolation
+from django_backwave.store.common import permits
 from django_backwave.store.enqueue.enqueue import insert_one
-from django_backwave.testing import run_jobs
-from tests.amqp.support import PaymentsHandler, make_delivery
-from tests.app.models import Entry
-from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
+from django_backwave.testing import run_jobs, virtual_clock
+from tests.amqp.support import make_delivery
+from tests.app.models import Account, Entry
 from tests.docs.conftest import empty_registries  # noqa: F401
+from tests.store.isolation_levels import STRICT_LEVELS, execute, level_option, set_session_level
 from tests.store.snapshots import use_repeatable_read
 from tests.support.factories import second_connection
 
@@ -28,33 +28,11 @@ pytestmark = [
 ]
 
 
-def execute(sql):
-    with connection.cursor() as cursor:
-        cursor.execute(sql)
-
-
 @pytest.fixture(autouse=True)
 def _new_session(transactional_db):
     connection.close()
     yield
     connection.close()
-
-
-def set_session_level(level):
-    scope = "SESSION CHARACTERISTICS AS" if connection.vendor == "postgresql" else "SESSION"
-    execute(f"SET {scope} TRANSACTION ISOLATION LEVEL {level}")
-
-
-def has_snapshot_isolation():
-    with connection.cursor() as cursor:
-        cursor.execute("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")
-        return any(value == "ON" for _, value in cursor.fetchall())
-
-
-def level_option(level):
-    if connection.vendor == "mysql":
-        return {"isolation_level": level}
-    return {"isolation_level": connection.Database.IsolationLevel[level.replace(" ", "_")]}
 
 
 def changed_options(options):
@@ -80,21 +58,38 @@ def call_in_step(context, sql=None, atomic=True):
     context.step("write", call_statement, sql, atomic=atomic)
 
 
-def call_in_loop(context):
-    Entry.objects.get_or_create(key="row")
-    context.each("write", Entry.objects.all(), str, atomic=True)
-
-
 def call_in_own_transaction(sql=None):
     with transaction.atomic():
         call_statement(sql)
 
 
-def expect_to_see_a_later_commit():
-    assert not Entry.objects.exists()
+def sees_a_later_commit():
+    Account.objects.count()
     with second_connection() as other:
         Entry.objects.using(other).create(key="committed meanwhile")
-    assert Entry.objects.exists()
+    return Entry.objects.filter(key="committed meanwhile").exists()
+
+
+def note_whether_it_has_a_snapshot(*_):
+    Entry.objects.create(key="has a snapshot", value=str(not sees_a_later_commit()))
+
+
+def had_snapshot():
+    return Entry.objects.get(key="has a snapshot").value == "True"
+
+
+def note_in_block(context, *_):
+    with context.atomic():
+        note_whether_it_has_a_snapshot()
+
+
+def note_in_step(context):
+    context.step("write", note_whether_it_has_a_snapshot, atomic=True)
+
+
+def note_in_loop(context):
+    Account.objects.create(cents=0)
+    context.each("write", Account.objects.all(), note_whether_it_has_a_snapshot, atomic=True)
 
 
 def run_job(function, *args, **options):
@@ -106,124 +101,49 @@ def ignore_message(message):
     pass
 
 
-def consume_message():
-    PaymentsHandler().apply(make_delivery(1))
-
-
-def run_job_of_message():
-    PaymentsHandler().apply(make_delivery(1, id=""))  # a message without an id becomes a job at once
-    PaymentsHandler().declare(message_id=lambda message: "given")
-    assert [each.outcome for each in run_jobs()] == ["succeeded"]
-
-
 ATOMIC_WORK = {
     "job": partial(run_job, call_statement, atomic=True),
     "block": partial(run_job, call_in_block, takes_context=True),
     "step": partial(run_job, call_in_step, takes_context=True, steps=["write"]),
-    "loop": partial(run_job, call_in_loop, takes_context=True, steps=["write"]),
-    "message": consume_message,
-    "job of a message": run_job_of_message,
+}
+
+WORK_THAT_NOTES_ITS_SNAPSHOT = {
+    "job": partial(run_job, note_whether_it_has_a_snapshot, atomic=True),
+    "block": partial(run_job, note_in_block, takes_context=True),
+    "step": partial(run_job, note_in_step, takes_context=True, steps=["write"]),
+    "loop": partial(run_job, note_in_loop, takes_context=True, steps=["write"]),
 }
 
 
-class TestLoweredLevel:
-    @pytest.mark.parametrize("work", ATOMIC_WORK)
-    def test_each_kind_of_atomic_work_logs_it(self, caplog, work):
-        set_session_level("SERIALIZABLE")
-
-        ATOMIC_WORK[work]()
-
-        [line] = logged(caplog, "lowered_isolation")
-        assert "are SERIALIZABLE" in line
-        assert "select_for_update()" in line
-
-    def test_only_an_atomic_celery_task_logs_it(self, caplog, tasks):  # noqa: F811
-        set_session_level("SERIALIZABLE")
-        (tasks.add.s(1, 2) | tasks.note.s()).delay()  # the next task is written with the first one's success
-        run_jobs()
-        assert logged(caplog, "lowered_isolation") == []
-
-        tasks.books.delay("kept")
-        run_jobs()
-
-        assert len(logged(caplog, "lowered_isolation")) == 1
-
-    def test_it_is_logged_once_for_all_jobs_and_connections(self, caplog):
-        for work in ("job", "message"):
-            connection.close()
-            set_session_level("SERIALIZABLE")
-            ATOMIC_WORK[work]()
-
-        assert len(logged(caplog, "lowered_isolation")) == 1
-
+class TestProjectLevel:
     @pytest.mark.parametrize("where", ["session", "OPTIONS"])
-    @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
-    def test_only_a_level_that_prevents_lost_updates_is_logged(self, caplog, level, where):
+    @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+    @pytest.mark.parametrize("work", WORK_THAT_NOTES_ITS_SNAPSHOT)
+    def test_each_kind_of_atomic_work_has_it(self, work, level, where):
         with changed_options(level_option(level) if where == "OPTIONS" else {}):
             if where == "session":
                 set_session_level(level)
-            has_snapshots = connection.vendor == "postgresql" or has_snapshot_isolation()
-            ATOMIC_WORK["job"]()
+            WORK_THAT_NOTES_ITS_SNAPSHOT[work]()
 
-        protects = level == "SERIALIZABLE" or (level == "REPEATABLE READ" and has_snapshots)
-        assert len(logged(caplog, "lowered_isolation")) == protects
+        assert had_snapshot() == (level == "REPEATABLE READ")
 
-    @pytest.mark.only_on("mysql")
-    @pytest.mark.parametrize("work", ["job", "message"])
-    @pytest.mark.parametrize("has_snapshots", [False, True])
-    def test_repeatable_read_is_logged_only_with_snapshot_isolation(self, caplog, has_snapshots, work):
-        with connection.cursor() as cursor:
-            use_repeatable_read(cursor, snapshot_isolation=has_snapshots)
-
-        ATOMIC_WORK[work]()
-
-        assert len(logged(caplog, "lowered_isolation")) == has_snapshots
-
-    @pytest.mark.only_on("mysql")
-    def test_snapshot_isolation_at_read_committed_logs_nothing(self, caplog):
-        with connection.cursor() as cursor:
-            use_repeatable_read(cursor, snapshot_isolation=True)
-        set_session_level("READ COMMITTED")
-
-        ATOMIC_WORK["job"]()
-
-        assert logged(caplog, "lowered_isolation") == []
-
-    @pytest.mark.only_on("postgres")
-    def test_read_committed_in_the_options_overrides_the_sessions_default(self, caplog):
-        with changed_options(level_option("READ COMMITTED")):
-            set_session_level("SERIALIZABLE")
-            ATOMIC_WORK["job"]()
-
-        assert logged(caplog, "lowered_isolation") == []
-
-    def test_plain_handlers_and_the_packages_own_transactions_log_nothing(self, caplog):
-        set_session_level("SERIALIZABLE")
-        run_job(call_in_step, None, False, takes_context=True, steps=["write"])
-        PaymentsHandler().apply(make_delivery(1, id=""))  # it becomes a job without a call of its handler
-        for task in (
-            builtin_jobs.builtin_job("whole", "own", atomic=True)(lambda context, sql: call_statement(sql)),
-            builtin_jobs.builtin_job("block", "own")(call_in_block),
-        ):
-            insert_one(builtin_jobs.new_job(task, None), using="default")
-
-        assert [each.outcome for each in run_jobs(queue="own")] == ["succeeded"] * 2
-        assert logged(caplog, "lowered_isolation") == []
-
-    def test_silencing_the_check_silences_the_line(self, caplog, settings):
-        settings.SILENCED_SYSTEM_CHECKS = ["django_backwave.W046"]
-        set_session_level("SERIALIZABLE")
-
-        ATOMIC_WORK["job"]()
-
-        assert logged(caplog, "lowered_isolation") == []
-
-    def test_the_level_is_read_once_per_connection(self):
-        with mock.patch.object(isolation, "_read_session_level", wraps=isolation._read_session_level) as read:
-            for _ in range(2):
+    def test_each_transaction_asks_for_the_level_anew(self):
+        with mock.patch.object(permits, "grant", wraps=permits.grant) as grant:
+            for level in ("READ COMMITTED", *STRICT_LEVELS, "READ COMMITTED"):
+                set_session_level(level)
                 ATOMIC_WORK["job"]()
 
-        assert read.call_count == 1
+        assert grant.call_count == len(STRICT_LEVELS)
+
+    def test_the_packages_own_transactions_are_read_committed(self):
+        set_session_level("REPEATABLE READ")
+        insert_one(
+            builtin_jobs.new_job(builtin_jobs.builtin_job("block", "own")(note_in_block), None),
+            using="default",
+        )
+
+        assert [each.outcome for each in run_jobs(queue="own")] == ["succeeded"]
+        assert not had_snapshot()
 
     def test_the_job_of_a_message_runs_after_its_handler_has_moved_to_another_database(self):
         on_message("refunds")(ignore_message)
@@ -232,12 +152,6 @@ class TestLoweredLevel:
             on_message("refunds", using=other)(ignore_message)
 
             assert [each.outcome for each in run_jobs()] == ["succeeded"]
-
-    @pytest.mark.only_on("mysql")
-    def test_reading_the_level_does_not_undo_read_committed(self):
-        set_session_level("REPEATABLE READ")
-
-        run_job(expect_to_see_a_later_commit, atomic=True)
 
 
 class TestRaisedLevel:
@@ -257,7 +171,7 @@ class TestRaisedLevel:
 
         [line] = logged(caplog, "raised_isolation")
         assert "name=shop.book" in line
-        assert isolation.ADVICE in line
+        assert "OPTIONS" in line
 
     @pytest.mark.parametrize(
         "statement",
@@ -277,6 +191,7 @@ class TestRaisedLevel:
     def test_serializable_is_logged_on_mariadb_only_with_snapshot_isolation(self, caplog, has_snapshots):
         with connection.cursor() as cursor:
             use_repeatable_read(cursor, snapshot_isolation=has_snapshots)
+        set_session_level("READ COMMITTED")
 
         ATOMIC_WORK["job"]("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
 
@@ -289,42 +204,35 @@ class TestRaisedLevel:
 
 
 class TestCheck:
-    def warnings(self, options):
+    def errors(self, options):
         with changed_options(options):
-            return [each.msg for each in check_handlers() if each.id == "django_backwave.W046"]
+            return [each.msg for each in check_handlers() if each.id == "django_backwave.E018"]
 
-    def test_it_names_atomic_jobs_and_message_handlers(self):
-        job(name="shop.book", atomic=True)(call_statement)
-        job(name="shop.plain")(call_in_own_transaction)
-        PaymentsHandler()
+    def test_it_fails_at_repeatable_read_while_the_retired_check_is_silenced(self, settings):
+        assert self.errors(level_option("REPEATABLE READ")) == []
+        settings.SILENCED_SYSTEM_CHECKS = ["django_backwave.W046"]
 
-        [text] = self.warnings(level_option("SERIALIZABLE"))
+        [text] = self.errors(level_option("REPEATABLE READ"))
 
-        assert text.endswith("update: shop.book, @on_message('payments').")
+        assert "runs at REPEATABLE READ" in text
+        assert self.errors({}) == self.errors(level_option("SERIALIZABLE")) == []
 
-    def test_it_names_atomic_celery_tasks(self, tasks):  # noqa: F811
-        [text] = self.warnings(level_option("SERIALIZABLE"))
-
-        assert "books" in text
-
-    def test_plain_and_built_in_jobs_pass(self):
-        job(name="shop.plain")(call_in_own_transaction)
-        builtin_jobs.builtin_job("own", "own", atomic=True)(call_statement)
-
-        assert self.warnings(level_option("SERIALIZABLE")) == []
-
-    def test_only_a_level_that_prevents_lost_updates_is_reported(self):
-        job(name="shop.book", atomic=True)(call_statement)
-
-        assert self.warnings({}) == self.warnings(level_option("READ COMMITTED")) == []
-        assert len(self.warnings(level_option("REPEATABLE READ"))) == (connection.vendor == "postgresql")
-
-    def test_a_level_in_the_servers_options_counts_unless_django_overrides_it(self):
-        job(name="shop.book", atomic=True)(call_statement)
+    def test_a_level_in_the_servers_options_counts_unless_django_overrides_it(self, settings):
+        settings.SILENCED_SYSTEM_CHECKS = ["django_backwave.W046"]
         options = {
             "postgresql": {"options": r"-c default_transaction_isolation=repeatable\ read"},
-            "mysql": {"init_command": "SET tx_isolation = 'SERIALIZABLE'", "isolation_level": None},
+            "mysql": {"init_command": "SET tx_isolation = 'REPEATABLE READ'", "isolation_level": None},
         }[connection.vendor]
 
-        assert len(self.warnings(options)) == 1
-        assert self.warnings(options | level_option("READ COMMITTED")) == []
+        assert len(self.errors(options)) == 1
+        assert self.errors(options | level_option("READ COMMITTED")) == []
+
+
+@pytest.mark.parametrize("level", STRICT_LEVELS)
+def test_atomic_job_at_a_strict_level_succeeds_under_a_virtual_clock(level):
+    task = job(name="under-a-virtual-clock", atomic=True)(call_statement)
+
+    with changed_options(level_option(level)), virtual_clock():
+        task.enqueue()
+
+        assert [each.outcome for each in run_jobs()] == ["succeeded"]

@@ -19,6 +19,7 @@ class EnqueueResult(NamedTuple):
     ``settled_as``: that job's final state. None if the job is unfinished, or its row was deleted manually.
     ``job``: that job's row, if the enqueue has read the whole row and has not changed it.
     ``key``: the job's actual key, if that is longer than the requested key.
+    ``databases``: for OTHER_DATABASE, the aliases of the enqueue's row and of the row that the key is for.
     """
 
     admission: Admission
@@ -29,6 +30,7 @@ class EnqueueResult(NamedTuple):
     settled_as: JobState | None = None
     job: Job | None = None
     key: str | None = None
+    databases: tuple[str, str] | None = None
 
 
 class Refused(Exception):

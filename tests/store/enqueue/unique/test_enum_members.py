@@ -1,22 +1,23 @@
-"""A `(str, Enum)` member and its text are one key, also beside the rows that 0.2 keeps under another id."""
+"""A `(str, Enum)` member and its text are one key, also if its row is stored under the member's name."""
 
 from hashlib import blake2b
 from uuid import UUID
 
 import pytest
-from django.db import connection, transaction
+from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import JobState, operations
 from django_backwave.core.keys import Admission
 from django_backwave.models import Job, Key
+from django_backwave.store.enqueue.unique import keys
 from django_backwave.store.maintenance import key_retention, retention
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.operate.run_again import run_again
 from tests.client.keyed_handlers import Size, keyless
 from tests.store.keyed_jobs import enqueue, enqueue_one, keyed_job
 from tests.store.races import needs_row_locks, run_behind_transaction
-from tests.support.factories import NOW, now_plus, second_connection
+from tests.support.factories import NOW, now_plus
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest]
 
@@ -26,8 +27,8 @@ ID = Key.id_of("large", "large")
 FORMER_ID = UUID(bytes=blake2b(b"Size.LARGE\0Size.LARGE", digest_size=16).digest(), version=5)
 
 
-def enqueue_as_version_0_2(**options):
-    """Begin a generation as 0.2 does with the member: it reads and writes only the row with the former id."""
+def store_twin(**options):
+    """Begin a generation that only the row with the former id knows."""
     others = list(Key.objects.filter(pk=ID))
     Key.objects.filter(pk=ID).delete()
     Key.objects.filter(pk=FORMER_ID).update(id=ID)
@@ -92,16 +93,16 @@ def test_batch_mixing_enum_and_string_keys_creates_one_job():
     assert set(Key.objects.values_list("job_id", flat=True)) == {Job.objects.get().pk}
 
 
-def test_current_and_legacy_key_rows_are_pruned_after_the_window():
+def test_enum_key_has_one_row_which_is_pruned_after_the_window():
     cancel_enqueued_job(enqueue_one(**MEMBER, window=60.0))
 
     prune_jobs_and_keys(now_plus(59))
-    assert Key.objects.count() == 2
+    assert Key.objects.count() == 1
     prune_jobs_and_keys(now_plus(60))
     assert Key.objects.count() == 0
 
 
-def test_string_key_needs_no_query_for_a_legacy_row():
+def test_string_key_needs_no_query_for_a_twin():
     with CaptureQueriesContext(connection) as sent:
         enqueue_one(**TEXT)
 
@@ -110,8 +111,8 @@ def test_string_key_needs_no_query_for_a_legacy_row():
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])
-def test_legacy_key_is_found_by_enum_member_and_then_by_string(is_pruned):
-    old = cancel_enqueued_job(enqueue_as_version_0_2())
+def test_twin_is_found_by_enum_member_and_then_by_string(is_pruned):
+    old = cancel_enqueued_job(store_twin())
     if is_pruned:
         prune_jobs_and_keys(now_plus(9))
 
@@ -121,24 +122,10 @@ def test_legacy_key_is_found_by_enum_member_and_then_by_string(is_pruned):
     assert Job.objects.count() == (not is_pruned)
 
 
-def test_old_and_new_releases_share_one_generation_counter():
-    options = {"on_conflict": "new_generation"}
-    for number in (1, 3):
-        assert (
-            cancel_enqueued_job(enqueue_one(**MEMBER, **options, now=now_plus(number))).generation == number
-        )
-        assert (
-            cancel_enqueued_job(enqueue_as_version_0_2(**options, now=now_plus(number + 1))).generation
-            == number + 1
-        )
-
-
 @pytest.mark.parametrize("later", ["member", "text"])
 def test_merging_key_rows_keeps_the_later_generation_and_the_longer_window(later):
     ids = {
-        "member": cancel_enqueued_job(
-            enqueue_as_version_0_2(window=60.0, now=now_plus(later == "member"))
-        ).job_id,
+        "member": cancel_enqueued_job(store_twin(window=60.0, now=now_plus(later == "member"))).job_id,
         "text": enqueue_one(**TEXT, window=600.0, now=now_plus(0.5)).job_id,
     }
     cancel([ids["text"]], using="default", now=NOW)
@@ -147,19 +134,47 @@ def test_merging_key_rows_keeps_the_later_generation_and_the_longer_window(later
     assert Key.objects.get(pk=ID).forget_at == now_plus(600.5)
 
 
-def test_legacy_key_returns_the_new_job_after_run_again():
-    [again] = run_again(
-        [cancel_enqueued_job(enqueue_as_version_0_2()).job_id], using="default", now=now_plus(1)
-    ).values()
+def test_twin_returns_the_new_job_after_run_again():
+    [again] = run_again([cancel_enqueued_job(store_twin()).job_id], using="default", now=now_plus(1)).values()
 
     assert enqueue_one(**MEMBER, now=now_plus(2)).job_id == again.job_id
 
 
-def test_legacy_row_does_not_override_a_newer_generation_with_an_earlier_time():
+def test_copied_twin_does_not_override_a_newer_generation_with_an_earlier_time():
     cancel_enqueued_job(enqueue_one(**MEMBER, now=now_plus(2)))
+    copy = Key.objects.get()
+    copy.pk, copy.settled_as = FORMER_ID, JobState.CANCELLED
+    copy.save()
     second = cancel_enqueued_job(enqueue_one(**TEXT, on_conflict="new_generation", now=now_plus(1)))
 
     assert enqueue_one(**MEMBER, now=now_plus(3)).job_id == second.job_id
+
+
+def test_enqueue_deletes_the_twin_and_continues_its_generations():
+    cancel_enqueued_job(store_twin())
+
+    assert enqueue(**MEMBER, on_conflict="new_generation") == [(NEW, 2)]
+    assert Key.objects.get().pk == ID
+
+
+def test_twin_whose_text_was_erased_keeps_its_key_taken():
+    old = store_twin()
+    Key.objects.update(key="")
+
+    assert enqueue_one(**MEMBER).job_id == old.job_id
+
+
+@pytest.mark.django_db(transaction=True)
+def test_concurrent_enqueues_both_find_the_twins_job():
+    needs_row_locks()
+    old = store_twin()
+
+    second = run_behind_transaction(
+        lambda other: keys.enqueue([keyed_job(**MEMBER)], using=other), lambda: enqueue_one(**MEMBER)
+    )
+
+    assert second.job_id == old.job_id
+    assert Job.objects.count() == 1
 
 
 def test_string_key_equal_to_a_members_name_is_a_different_key():
@@ -169,40 +184,7 @@ def test_string_key_equal_to_a_members_name_is_a_different_key():
     assert enqueue_one(key="Size.LARGE").job_id == other.job_id
 
 
-@pytest.mark.django_db(transaction=True)
-def test_enum_key_waits_for_an_older_releases_uncommitted_enqueue():
-    needs_row_locks()
-    old = enqueue_as_version_0_2()
-    row = Key.objects.get()
-    Key.objects.all().delete()
-
-    assert (
-        run_behind_transaction(lambda other: row.save(using=other), lambda: enqueue_one(**MEMBER)).job_id
-        == old.job_id
-    )
-
-
-@pytest.mark.django_db(transaction=True)
-def test_key_row_is_locked_before_its_legacy_row():
-    needs_row_locks()
-    enqueue_one(**MEMBER)
-
-    def lock_twin(execute, sql, *rest):
-        if Key._meta.db_table in sql and not locked:
-            result = execute(sql, *rest)
-            with second_connection() as other, transaction.atomic(using=other):
-                locked.extend(Key.objects.using(other).select_for_update(skip_locked=True))
-            return result
-        return execute(sql, *rest)
-
-    locked = []
-    with connection.execute_wrapper(lock_twin):
-        enqueue_one(**MEMBER)
-
-    assert [row.pk for row in locked] == [FORMER_ID]
-
-
-def test_task_enqueue_with_enum_members_finds_the_legacy_key():
-    old = enqueue_as_version_0_2(names=(keyless.job_name,))
+def test_task_enqueue_with_enum_members_finds_the_twin():
+    old = store_twin(names=(keyless.job_name,))
 
     assert keyless.using(queue_name=Size.LARGE, key=large).enqueue(7).id == str(old.job_id)

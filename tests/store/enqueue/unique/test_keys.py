@@ -52,7 +52,7 @@ from tests.worker.support import make_maintenance
 
 pytestmark = pytest.mark.django_db
 
-NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, UNLATCHED = Admission
+NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, OTHER_DATABASE, UNLATCHED = Admission
 DAY = 24 * 3600.0
 
 

@@ -61,7 +61,7 @@ ROUNDS = 6
 #: A wrong order of locks shows only in some rounds.
 DEADLOCK_ROUNDS = 12
 
-NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, UNLATCHED = Admission
+NEW, RETURN, REPLACE, DUPLICATE, BUSY, TAKEN, OTHER_DATABASE, UNLATCHED = Admission
 
 
 class RolledBack(Exception):
