@@ -26,6 +26,9 @@ _RULES_WITH_JOB_NAME = {
     "paused",
 }
 
+#: The rules whose problems ``backwave_jobs`` can resolve.
+_RULES_FOR_THE_COMMAND = {"given-up", "held", "paused"}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
@@ -56,7 +59,7 @@ class Problem:
     at_least: bool = False
 
     def __setstate__(self, state: list[object]) -> None:
-        """Unpickle a problem. A pickle from release 0.5 lacks the last field, ``at_least``."""
+        """Unpickle a problem. A stored pickle may lack the last field, ``at_least``."""
         for field, value in zip(fields(self), [*state, False], strict=False):
             object.__setattr__(self, field.name, value)
 
@@ -100,10 +103,12 @@ def build_digest(findings: Findings, now: float, *, overview: str) -> Digest:
         _format_section(_("Still open:"), still),
         _format_section(_("Resolved:"), resolved),
     ]
-    parts.append(overview and _("Overview: %(url)s") % {"url": overview})
-    text = "\n\n".join(filter(None, parts))
     known = (item for item in findings.items() if item[1].is_news or item[1].reported_at is not None)
     problems = tuple(_problem_from_finding(key, each, now) for key, each in known)
+    if any(each.rule in _RULES_FOR_THE_COMMAND and each.state != "resolved" for each in problems):
+        parts.append(_("In a shell, manage.py backwave_jobs can list, requeue, discard and resume."))
+    parts.append(overview and _("Overview: %(url)s") % {"url": overview})
+    text = "\n\n".join(filter(None, parts))
     return Digest(
         subject=f"BackWave: {subject}", text=text, is_all_clear=not (new or still), problems=problems
     )

@@ -56,6 +56,24 @@ def query_legacy_database():
         return "refused"
 
 
+@job(name="query_legacy_database_then_block", max_attempts=1)
+def query_legacy_database_then_block(folder):
+    query_column("legacy", "SELECT 1")
+    _block_until_go_file(folder)
+
+
+@job(name="block_then_query_legacy_database", max_attempts=1)
+def block_then_query_legacy_database(folder):
+    _block_until_go_file(folder)
+    query_column("legacy", "SELECT 1")
+
+
+def _block_until_go_file(folder):
+    append_line(f"{folder}/journal", "started")
+    while not Path(folder, "go").exists():
+        time.sleep(0.01)
+
+
 async def _count_entries_async():
     return await Entry.objects.acount()
 
@@ -84,3 +102,27 @@ def report_session_ids(folder):
         return [before, await sync_to_async(query_column)("default", who)]
 
     return asyncio.run(twice())
+
+
+def _count_then_hang_if_told(journal, hangs, context):
+    append_line(journal, "started")
+    count = Entry.objects.count()
+    while hangs:
+        time.sleep(0.01)
+        context.raise_if_stopped()
+    return count
+
+
+@job(name="count_in_thread", takes_context=True)
+def count_in_thread(context, journal, hangs):
+    return _count_then_hang_if_told(journal, hangs, context)
+
+
+@job(name="count_in_runner", takes_context=True, process=True)
+def count_in_runner(context, journal, hangs):
+    return _count_then_hang_if_told(journal, hangs, context)
+
+
+@job(name="count_async", takes_context=True)
+async def count_async(context, journal, hangs):
+    return await sync_to_async(_count_then_hang_if_told)(journal, hangs, context)

@@ -5,6 +5,7 @@ Most wait for a file to appear, so that a test decides when they go on.
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import gc
 import logging.config
@@ -17,9 +18,11 @@ import time
 from pathlib import Path
 from typing import Any
 
+from asgiref.sync import sync_to_async
 from django.db import connection
 
-from django_backwave import GiveUp, Snooze, job
+from django_backwave import GiveUp, JobHandle, Snooze, Stopped, job
+from django_backwave.exceptions import WaitTimeout
 from tests.app.models import Entry
 from tests.support.processes import WAITING_SHELL_SCRIPT, append_line, read_journal
 
@@ -51,6 +54,89 @@ def wait_for_go_file_or_stop(context, folder: str) -> int:
     """Go on once the file `go` exists, or stop when told to."""
     _block_until_go_file(context, folder, obedient=True)
     return context.attempt
+
+
+@job(takes_context=True, process=True)
+def wait_for_go_file_in_a_runner(context, folder: str) -> None:
+    _block_until_go_file(context, folder, obedient=False)
+
+
+@job(takes_context=True, atomic=True)
+def wait_for_go_file_atomically(context, folder: str) -> None:
+    _block_until_go_file(context, folder, obedient=False)
+
+
+@job(takes_context=True, steps=["wait"])
+def wait_for_go_file_in_a_step(context, folder: str) -> None:
+    context.step("wait", lambda: _block_until_go_file(context, folder, obedient=False))
+
+
+@job(takes_context=True)
+async def await_go_file(context, folder: str) -> None:
+    append_line(Path(folder) / "journal", f"started {context.attempt}")
+    while not (Path(folder) / "go").exists():
+        await asyncio.sleep(0.01)
+
+
+@job(takes_context=True)
+async def await_go_file_or_stop(context, folder: str) -> None:
+    try:
+        await await_go_file.func(context, folder)
+    except asyncio.CancelledError:
+        context.raise_if_stopped()
+        raise
+
+
+@job(takes_context=True)
+async def await_go_file_or_snooze(context, folder: str) -> None:
+    try:
+        await await_go_file.func(context, folder)
+    except asyncio.CancelledError:
+        raise Snooze(3600) from None
+
+
+@job
+def wait_for_job(journal: str, job_id: str) -> Any:
+    append_line(journal, "waiting")
+    try:
+        return JobHandle(id=job_id, queue="default", name=write_to_journal.job_name).wait(timeout=3600)
+    except Stopped as stopped:
+        append_line(journal, f"stopped: {stopped.reason.name}")
+        raise
+
+
+@job(takes_context=True)
+def wait_for_job_in_cleanup(context, journal: str, job_id: str, notices_by: str) -> None:
+    handle = JobHandle(id=job_id, queue="default", name=write_to_journal.job_name)
+    append_line(journal, "working")
+    try:
+        if notices_by == "wait":
+            handle.wait()
+        while not (notices_by == "cancel_requested" and context.cancel_requested):
+            if notices_by == "raise_if_stopped":
+                context.raise_if_stopped()
+            time.sleep(0.01)
+    finally:
+        try:
+            handle.wait(timeout=0.2)
+        except WaitTimeout:
+            append_line(journal, "has waited")
+
+
+@job(process=True)
+def wait_for_job_in_a_runner(journal: str, job_id: str) -> Any:
+    return wait_for_job.func(journal, job_id)
+
+
+@job
+async def wait_for_job_from_async(journal: str, job_id: str) -> Any:
+    return await sync_to_async(wait_for_job.func)(journal, job_id)
+
+
+@job(takes_context=True)
+def lose_subprocess_after_go_file(context, folder: str) -> None:
+    _block_until_go_file(context, folder, obedient=False)
+    subprocess.run(["sh", "-c", "kill -TERM $$"], check=True)
 
 
 @job(takes_context=True)

@@ -44,6 +44,28 @@ def return_text_from_once(context, journal, code_points):
     return {"text": once.result}
 
 
+@job(takes_context=True)
+def tag_and_return_emoji(context, journal, code_points):
+    context.tag("label", note_run_and_build_text(journal, "tag_and_return_emoji", code_points))
+    return "🎉"
+
+
+@job(takes_context=True, atomic=True)
+def tag_and_return_emoji_atomically(context, journal, code_points):
+    return tag_and_return_emoji.func(context, journal, code_points)
+
+
+class ZahlungUngültig(Exception):
+    pass
+
+
+@job(takes_context=True, give_up_on=ZahlungUngültig)
+def tag_twice_and_fail_with_emoji(context):
+    context.tag("customer", "Müller")
+    context.tag("mood", "🎉")
+    raise ZahlungUngültig("🎉")
+
+
 @job
 def give_up_with_text(journal, code_points):
     raise GiveUp(note_run_and_build_text(journal, "give_up_with_text", code_points))

@@ -5,6 +5,7 @@ Each takes a folder for its journal, and its tenant. Some tenants' names make a 
 
 import asyncio
 import contextvars
+import os
 import sys
 import threading
 from pathlib import Path
@@ -51,6 +52,9 @@ def activate_tenant(task_result, **_):
 @receiver(task_finished)
 def deactivate_tenant(task_result, **_):
     folder, tenant = task_result.args
+    if tenant == "left behind":
+        in_thread.tenant = in_asgiref.tenant = tenant
+        return
     if tenant == "finish raises":
         raise LookupError("no such tenant")
     if tenant == "finish hangs":
@@ -63,6 +67,13 @@ def deactivate_tenant(task_result, **_):
         del in_thread.tenant, in_asgiref.tenant
         stored = task_result.task.get_result(task_result.id).status
         append_line(f"{folder}/journal", f"deactivated {tenant}: {task_result.status}, stored as {stored}")
+
+
+match os.environ.get("BACKWAVE_TEST_RECEIVERS"):
+    case "started":
+        task_finished.disconnect(deactivate_tenant)
+    case "finished":
+        task_started.disconnect(activate_tenant)
 
 
 @task

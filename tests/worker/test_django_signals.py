@@ -599,11 +599,11 @@ def test_hanging_receiver_is_logged_once(reporter, caplog, monkeypatch):
         reporter.put(hang)
         assert begun.wait(WAIT_TIMEOUT)
         for _ in range(3):
-            reporter.log_if_hanging()
+            reporter.log_delays()
         wait_until(lambda: caplog.messages)
         go.set()
         assert reporter.said()
-        reporter.log_if_hanging()
+        reporter.log_delays()
 
     [message] = caplog.messages
     assert message.startswith(

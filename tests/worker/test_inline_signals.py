@@ -1,4 +1,4 @@
-"""With `inline_signals`, a real worker sends a `@task`'s signals in that task's thread."""
+"""A real worker sends a `@task`'s signals in that task's thread."""
 
 import json
 import signal
@@ -36,19 +36,17 @@ def environment_with(options):
     }
 
 
-def drain(options=None, concurrency=1):
-    environment = environment_with({"inline_signals": True} if options is None else options)
+def drain(options=None, concurrency=1, **more):
+    environment = environment_with(options or {})
     process = processes.run_command(
-        "backwave_worker", "--drain", f"--concurrency={concurrency}", **environment
+        "backwave_worker", "--drain", f"--concurrency={concurrency}", **environment, **more
     )
     assert process.code == 0, process
     return process
 
 
 def running_worker(*arguments, concurrency=1, **more):
-    return processes.worker(
-        f"--concurrency={concurrency}", *arguments, **environment_with({"inline_signals": True}), **more
-    )
+    return processes.worker(f"--concurrency={concurrency}", *arguments, **environment_with({}), **more)
 
 
 @pytest.fixture
@@ -87,7 +85,6 @@ def test_task_runs_between_its_receivers_and_sees_their_tenant(enqueue, journal,
         "ran None",
     ]
     assert len(process.lines_with("action=attempt_ended", "outcome=succeeded")) == 3
-    assert not process.lines_with("action=receivers_not_inline")
 
 
 def test_concurrent_tasks_each_keep_their_own_tenant(enqueue, journal):
@@ -100,21 +97,32 @@ def test_concurrent_tasks_each_keep_their_own_tenant(enqueue, journal):
     assert sum(line.startswith("deactivated") for line in journal()) == 60
 
 
-@pytest.mark.parametrize(("options", "lines"), [({}, 1), ({"inline_signals": False}, 0)])
-def test_option_is_off_by_default_and_the_start_names_the_receivers_until_it_is_set(enqueue, options, lines):
+def test_option_can_leave_the_signals_to_the_reporter(enqueue, journal):
     job = enqueue("report_tenants", "acme")
 
-    process = drain(options)
+    drain({"inline_signals": False})
 
     assert reload_job(job).output == NO_TENANT
-    expected = ("INFO", f"action=receivers_not_inline receivers={MODULE}.activate_tenant:", "inline_signals")
-    assert len(process.lines_with(*expected)) == lines
+    assert "activated acme" in journal()
+
+
+@pytest.mark.parametrize("following", ["report_tenants_as_job", *REPORTING_TASKS])
+@pytest.mark.parametrize("receivers", ["both", "started", "finished"])
+def test_next_job_inherits_nothing_that_a_receiver_has_left(enqueue, journal, receivers, following):
+    first = following.removesuffix("_as_job")
+    enqueue(first, "left behind")
+    job = enqueue(following, None)
+
+    drain(BACKWAVE_TEST_RECEIVERS=receivers)
+
+    assert journal().index("ran left behind") < 2
+    assert reload_job(job).output == NO_TENANT
 
 
 def test_job_and_task_in_a_process_keep_the_signals_of_the_reporter(enqueue, journal):
     jobs = [enqueue("report_tenants_as_job", "acme"), enqueue("report_tenants", "beta")]
 
-    drain({"inline_signals": True, "tasks": {f"{MODULE}.report_tenants": {"process": True}}})
+    drain({"tasks": {f"{MODULE}.report_tenants": {"process": True}}})
 
     assert [reload_job(job).output for job in jobs] == [NO_TENANT, NO_TENANT]
     assert {"activated acme", "activated beta"} <= set(journal())
@@ -258,7 +266,7 @@ def test_receiver_of_task_finished_can_query_if_the_database_restarts_before_the
     Entry.objects.using(server_alias).all().delete()
     job = enqueue(name, "start writes", using=server_alias)
     # Otherwise a slow restart would hide the dead connection, which is closed once it counts as idle.
-    overrides = {"django_backwave.worker.database.slot_connections.IDLE_TIMEOUT_SECONDS": 3600}
+    overrides = {"django_backwave.worker.database.connections.IDLE_TIMEOUT_SECONDS": 3600}
 
     with running_worker(overrides=overrides, **server_environment(server)) as process:
         wait_until((tmp_path / "waiting").exists)

@@ -7,17 +7,19 @@ from io import StringIO
 import pytest
 from django.core.management import call_command
 from django.db import connection, connections
+from django.utils import timezone
 
-from django_backwave.core.states import JobState
+from django_backwave import operations
+from django_backwave.core.states import UNFINISHED, JobState
 from django_backwave.management import database_check
-from django_backwave.models import Attempt, Job, Mark
+from django_backwave.models import Attempt, Job, Mark, Tag
 from django_backwave.monitoring.doctor.results import CheckLimits, Severity
 from django_backwave.monitoring.doctor.run_checks import CheckGroup, run_check_group
 from django_backwave.monitoring.doctor.server import check_id_counters
 from tests.support.factories import ready_job
-from tests.support.processes import read_journal
+from tests.support.processes import read_journal, wait_until
 from tests.worker.database_servers import query_column
-from tests.worker.support import run_worker
+from tests.worker.support import run_worker, worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
 
@@ -77,10 +79,36 @@ def test_text_that_the_charset_lacks_is_escaped_and_no_handler_runs_twice(databa
     results = Mark.objects.using(using).filter(error=None).values_list("result", flat=True)
     assert list(results) == [text] * 3
     assert rows["catch_step_that_gives_up_with_text"].output == "caught"
-    readable = "café, 5 € " if connection.vendor == "mysql" else r"caf\xe9, 5 \u20ac "
     dead = rows["give_up_with_text"]
-    assert (dead.job_state, dead.cause) == (JobState.DEAD_LETTERED, rf"GiveUp: {readable}\U0001f389")
+    assert (dead.job_state, dead.cause) == (JobState.DEAD_LETTERED, r"GiveUp: caf\xe9, 5 \u20ac \U0001f389")
     assert Attempt.objects.using(using).count() == len(names)
+
+
+@pytest.mark.only_on("postgres", "mysql")
+@pytest.mark.parametrize("name", ["tag_and_return_emoji", "tag_and_return_emoji_atomically"])
+def test_tag_is_escaped_only_if_the_charset_lacks_its_own_characters(database_without_emoji, tmp_path, name):
+    using, environment = database_without_emoji
+    stored_by_tag = {"café": "café"}
+    if connection.vendor == "postgresql":  # MySQL refuses no tag, because it inserts them with IGNORE
+        stored_by_tag["🎉"] = r"\U0001f389"
+    for tag in stored_by_tag:
+        enqueue(name, tmp_path / "journal", list(map(ord, tag)), using)
+
+    assert drain(**environment).code == 0
+
+    assert {job.output for job in Job.objects.using(using)} == {"🎉"}
+    assert {tag.value for tag in Tag.objects.using(using)} == set(stored_by_tag.values())
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_searches_find_a_tag_and_an_error_class_that_were_escaped_beside_an_emoji(database_without_emoji):
+    using, environment = database_without_emoji
+    ready_job(now=None, using=using, name=f"{HANDLERS}.tag_twice_and_fail_with_emoji")
+    assert drain(**environment).code == 0
+
+    matched = operations.requeue_matching(tag=("customer", "Müller"), error="ZahlungUngültig", using=using)
+
+    assert matched.counts == {operations.RequeueResult.REQUEUED: 1}
 
 
 def test_nul_and_lone_surrogates_are_stored_in_outputs_and_results(tmp_path):
@@ -114,8 +142,7 @@ def test_result_above_the_servers_packet_size_is_dead_lettered_without_a_retry(n
 def lagging_attempt_counter():
     """Make the next 50 ids of ``Attempt`` collide, as after a copy of the rows to a new server."""
     table = Attempt._meta.db_table
-    old = ready_job()
-    Job.objects.filter(pk=old.pk).update(state=JobState.CANCELLED.value, finished_at=old.due_at)
+    old = ready_job(state=JobState.CANCELLED, finished_at=timezone.now())
     [taken] = query_column("default", f"SELECT nextval(pg_get_serial_sequence('{table}', 'id'))")
     Attempt.objects.bulk_create(
         Attempt(pk=taken + n, job=old, number=n, finished_at=old.due_at, outcome="released")
@@ -125,17 +152,31 @@ def lagging_attempt_counter():
 
 @pytest.mark.only_on("postgres")
 @pytest.mark.usefixtures("lagging_attempt_counter")
-def test_colliding_attempt_ids_keep_the_outcomes_and_name_the_counter(tmp_path):
-    names = ["return_text", "return_text_atomically", "give_up_with_text"]
-    jobs = [enqueue(name, tmp_path / "journal", [65]) for name in names]
+def test_worker_refuses_to_start_while_an_id_counter_is_behind(tmp_path):
+    job = enqueue("return_text", tmp_path / "journal", [65])
 
-    worker = drain()
+    process = drain()
+
+    assert process.code == 1
+    assert process.lines_with("CommandError", Attempt._meta.db_table, "sqlsequencereset")
+    assert Job.objects.get(pk=job.pk).attempt == 0
+
+
+@pytest.mark.only_on("postgres")
+def test_attempt_ids_that_collide_in_a_running_worker_keep_the_outcomes(tmp_path, request):
+    names = ["return_text", "return_text_atomically", "give_up_with_text"]
+
+    with worker(BACKWAVE_TEST_MODULES=HANDLERS) as process:
+        process.wait_for("action=worker_started")
+        request.getfixturevalue("lagging_attempt_counter")
+        jobs = [enqueue(name, tmp_path / "journal", [65]) for name in names]
+        wait_until(lambda: len(process.lines_with("action=record_refused")) >= 3)
+        wait_until(lambda: not Job.objects.filter(state__in=UNFINISHED).exists())
 
     assert sorted(read_journal(tmp_path / "journal")) == sorted(names)
     states = [Job.objects.get(pk=job.pk).job_state for job in jobs]
     assert states == [JobState.SUCCEEDED, JobState.SUCCEEDED, JobState.DEAD_LETTERED]
-    assert len(worker.lines_with("action=record_refused", "left_out=history", "duplicate key")) == 3
-    assert worker.lines_with("action=id_counters_behind", Attempt._meta.db_table, "sqlsequencereset")
+    assert len(process.lines_with("action=record_refused", "left_out=history", "duplicate key")) == 3
 
 
 @pytest.mark.only_on("postgres")
@@ -148,7 +189,7 @@ def test_the_advised_command_repairs_the_counters():
         cursor.execute(call_command(*command, stdout=StringIO(), no_color=True))
 
     assert list(check_id_counters(using="default")) == []
-    assert not drain().lines_with("action=id_counters_behind")
+    assert drain().code == 0
 
 
 @pytest.fixture
@@ -171,7 +212,7 @@ def run_counter_check_as(role):
 @pytest.mark.usefixtures("lagging_attempt_counter")
 def test_unreadable_counters_make_the_check_unavailable_and_keep_a_workers_start_silent(reader, caplog):
     result = run_counter_check_as(reader)
-    database_check._log_lagging_id_counters("default")
+    database_check._refuse_lagging_id_counters("default")
 
     assert result.severity is Severity.UNAVAILABLE
     assert "SELECT" in result.remedy

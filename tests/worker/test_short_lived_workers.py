@@ -41,7 +41,7 @@ def is_freed_by_new_workers(job):
     return False
 
 
-def test_a_parent_that_an_old_release_ended_is_found(last_parent_and_child):
+def test_a_parent_that_ended_without_freeing_its_child_is_found(last_parent_and_child):
     parent, child = last_parent_and_child
     Job.objects.filter(pk=parent.id).update(state=SUCCEEDED)
 

@@ -2,8 +2,9 @@
 
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
+from uuid import UUID
 
 from django_backwave import shards
 from django_backwave.worker import clock
@@ -14,7 +15,7 @@ CHECK_INTERVAL_SECONDS = 0.05
 
 
 class DeadWorkersThread:
-    """Runs the ``DeadWorkers`` of one database in a background thread. Only ``wait`` blocks."""
+    """Runs the ``DeadWorkers`` of one database in a background thread. Only the waits block."""
 
     def __init__(self, dead_workers: DeadWorkers, shard: str | None) -> None:
         self._dead_workers, self._shard = dead_workers, shard
@@ -24,11 +25,11 @@ class DeadWorkersThread:
         self._thread = threading.Thread(target=self._run, name="backwave-dead-workers", daemon=True)
         self._thread.start()
 
-    def add(self, name: str, now: float, *, ordered: bool) -> None:
+    def add(self, name: str, now: float, *, ordered: bool, cut_off: Container[UUID] = ()) -> None:
         """Queue a dead worker, so that the thread ends its leases."""
         self._holds_no_lease.pop(name, None)
         self._unsettled.add(name)
-        self._calls.put(partial(self._dead_workers.add, name, now, ordered=ordered))
+        self._calls.put(partial(self._dead_workers.add, name, now, ordered=ordered, cut_off=cut_off))
 
     def holds_no_lease(self, name: str) -> bool:
         """Return whether the last check found that this worker holds no lease, and queue another check.
@@ -57,6 +58,10 @@ class DeadWorkersThread:
         while self._is_still_ending_leases() and clock.monotonic() < if_database_answers:
             self._thread.join(CHECK_INTERVAL_SECONDS)
         return sorted(self._unsettled)
+
+    def wait_for_reports(self, is_time_over: Callable[[], bool]) -> None:
+        """Wait for the log lines and signals about the leases that were ended. Call this after ``wait``."""
+        self._dead_workers.wait_for_reports(is_time_over)
 
     def _is_still_ending_leases(self) -> bool:
         return bool(self._unsettled) and self._thread.is_alive() and self._dead_workers.is_database_responding

@@ -138,7 +138,7 @@ def test_subprocess_killed_by_sigterm_fails_its_job_except_during_shutdown(tmp_p
         wait_for_state(failed, JobState.DEAD_LETTERED)
         (tmp_path / "program").unlink()
 
-        job = enqueue(handler, tmp_path, max_attempts=1)
+        job = enqueue(handler, tmp_path, max_attempts=2)
         for pid in (wait_for_subprocess_pid(tmp_path), process.pid):  # a host may signal the program first
             os.kill(pid, signal.SIGTERM)
         assert process.wait() == 0
@@ -243,7 +243,7 @@ connection_created.connect(log_in_slowly)
     (project := Project(tmp_path)).write("shop/models.py", slow_logins)
     arguments = ("--processes", "1", "--shutdown-timeout", "0")
     with project.manage("backwave_worker", *arguments, **REAL, **LONG_GRACE) as process:
-        held = start_blocking_job(tmp_path / "job", max_attempts=1)
+        held = start_blocking_job(tmp_path / "job", max_attempts=2)
         stop_cleanly(process)
 
     assert (reload_job(held.job).job_state, attempt_history(held.job)) == (JobState.READY, [(1, "released")])

@@ -155,7 +155,7 @@ def test_supervisor_releases_a_stuck_handlers_job_after_its_process_exits():
     row = reload_job(deaf)
     assert (row.job_state, row.failures, row.worker) == (JobState.READY, 0, "")
     assert attempt_history(deaf) == [(1, "released")]
-    assert process.lines_with("action=handler_stuck", "until the supervisor hands it back")
+    assert process.lines_with("action=handler_stuck", "until the supervisor ends its lease")
     assert process.lines_with("action=released_after_end", f"job={deaf.pk}", "attempt=1", "next=ready")
 
 

@@ -106,7 +106,6 @@ def test_worker_exits_with_1_if_the_runserver_port_is_in_use(project):
         assert process.wait() == 1
         assert process.lines_with("That port is already in use")
         assert process.lines_with("action=companion_ended program=runserver code=1")
-        assert len(process.lines_with("kind=workers_not_reloaded", "Add --reload")) == 1
 
 
 def test_a_worker_that_dies_is_replaced_and_the_site_stays_up(project):

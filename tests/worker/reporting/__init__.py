@@ -1,0 +1,1 @@
+"""What one job leaves in its process: streams, the directory, connections, descriptors and pools."""

@@ -1,0 +1,45 @@
+"""Handlers and a receiver for workers with `tests.worker.reporting.settings`."""
+
+import os
+
+from django.conf import settings
+
+from django_backwave import job
+from django_backwave.compat import task, task_finished
+from tests.support.processes import append_line, wait_until
+
+
+@job(discard_on=LookupError)
+def look_up_deleted_row() -> None:
+    raise LookupError("the row is gone")
+
+
+def record_finished(task_result, **_):
+    wait_until((settings.FOLDER / "go").exists, deadline=600)
+    append_line(settings.FOLDER / "finished", f"{task_result.id} {task_result.state.label}")
+
+
+def ignore_finished(**_):
+    pass
+
+
+match os.environ.get("BACKWAVE_TEST_RECEIVERS"):
+    case "yes":
+        task_finished.connect(record_finished)
+    case "quick":
+        task_finished.connect(ignore_finished)
+
+
+@task
+def succeed_as_task() -> None:
+    pass
+
+
+@task
+async def succeed_as_async_task() -> None:
+    pass
+
+
+@task
+def fail_as_task() -> None:
+    raise ValueError("no stock")

@@ -1,0 +1,54 @@
+"""Settings of workers that mail `ADMINS`, by writing to a journal.
+
+BACKWAVE_TEST_FOLDER   has the journals; each mail and `task_finished` waits until the file `go` is there
+BACKWAVE_TEST_LOGGING  a key of `LOGGING_BY_NAME`
+BACKWAVE_TEST_RECEIVERS  `yes` for a receiver of `task_finished`, or `quick` for one that doesn't wait
+"""
+
+import json
+import os
+from pathlib import Path
+
+import django
+from django.core.mail.backends.base import BaseEmailBackend
+
+from tests.support.processes import append_line, wait_until
+from tests.worker.settings import *  # noqa: F403
+
+FOLDER = Path(os.environ["BACKWAVE_TEST_FOLDER"])
+
+
+def wait_for_go_file():
+    wait_until((FOLDER / "go").exists, deadline=600)
+
+
+class JournalBackend(BaseEmailBackend):
+    def send_messages(self, messages):
+        wait_for_go_file()
+        for each in messages:
+            append_line(FOLDER / "mails", json.dumps({"subject": each.subject, "body": each.body}))
+        return len(messages)
+
+
+ADMINS = ["ops@example.com" if django.VERSION >= (6, 0) else ("Ops", "ops@example.com")]
+if django.VERSION >= (6, 1):
+    MAILERS = {"default": {"BACKEND": f"{__name__}.JournalBackend"}}
+else:
+    EMAIL_BACKEND = f"{__name__}.JournalBackend"
+
+BACKWAVE["MODULES"].append("tests.worker.reporting.handlers")  # noqa: F405
+
+_CONSOLE = {"class": "logging.StreamHandler"}
+_MAIL = {"class": "django.utils.log.AdminEmailHandler", "level": "ERROR"}
+_ROOT_AT_INFO = {"handlers": {"console": _CONSOLE}, "root": {"handlers": ["console"], "level": "INFO"}}
+LOGGING_BY_NAME = {
+    "default": None,
+    "root": _ROOT_AT_INFO,
+    "root mails too": {
+        "handlers": {"console": _CONSOLE, "mail": _MAIL},
+        "root": {"handlers": ["console", "mail"], "level": "INFO"},
+    },
+    "tasks logger named": _ROOT_AT_INFO | {"loggers": {"django.tasks": {}, "django_tasks": {}}},
+}
+if _chosen := LOGGING_BY_NAME[os.environ.get("BACKWAVE_TEST_LOGGING", "default")]:
+    LOGGING = {"version": 1, "disable_existing_loggers": False, **_chosen}
