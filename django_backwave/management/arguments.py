@@ -7,17 +7,17 @@ from collections.abc import Callable, Iterable, Sequence
 
 from django.core.management.base import CommandError
 
-from django_backwave.client.name_checks import check_queue_and_warn
-from django_backwave.client.payload import short_repr
+from django_backwave.base.reprs import short_repr
 from django_backwave.core.bounds import QUEUE_LENGTH
 from django_backwave.core.text.user_input import (
     ambiguous_number_warning,
+    clean_input,
     is_valid_queue_name,
     look_up_typed_name,
     split_queues,
 )
 from django_backwave.logs import get_logger
-from django_backwave.operations.names import known_queues, queues_in_use, warn_if_unknown
+from django_backwave.operations.names import known_queues, warn_if_unknown
 
 logger = get_logger("names")
 
@@ -69,17 +69,20 @@ def float_parser(minimum: float, maximum: float, unit: str) -> Callable[[str], f
 
 
 def validate_queue_option(given: Iterable[str] | None, option: str) -> list[str]:
-    """Return the values of a repeated option. Raises CommandError if none of them names a queue."""
+    """Return the values of a repeated option. Raises CommandError if none names a queue, or one is "*"."""
     texts = list(given or ())
     if texts and not any(is_valid_queue_name(text) or split_queues(text) for text in texts):
         raise CommandError(
             f"{option} needs queue names of 1 to {QUEUE_LENGTH} characters, got {short_repr(texts[0])}. "
             f"Is a variable not set? For example: {option} mail,default"
         )
+    if any(clean_input(part) == "*" for text in texts for part in split_queues(text)):
+        advice = "For all queues, leave out --queue." if option == "--queue" else "Name each queue."
+        raise CommandError(f"{option} takes the names of queues, and '*' is not a pattern. {advice}")
     return texts
 
 
-def resolve_queue_names(values: Sequence[str], using: str, *, is_exclusion: bool = False) -> tuple[str, ...]:
+def resolve_queue_names(values: Sequence[str], using: str) -> tuple[str, ...]:
     """Return the queue names in these option values without duplicates, and warn about suspicious ones.
 
     Each value is split at commas into queue names. A queue's name may itself contain commas or spaces, so
@@ -90,12 +93,9 @@ def resolve_queue_names(values: Sequence[str], using: str, *, is_exclusion: bool
     found: list[str] = []
     for text in values:
         parts = [look_up_typed_name(part, known) for part in split_queues(text)]
-        if text in known:
-            check_queue_and_warn(text, "the command")
-        else:
+        if text not in known:
             for part in parts:
-                if part.text != "*":
-                    warn_if_unknown(part, "queue")
+                warn_if_unknown(part, "queue")
             if len(parts) <= text.count(","):
                 logger.warning(
                     "action=unusable_queue value=%s: it has a name that is empty or longer than %s "
@@ -106,10 +106,4 @@ def resolve_queue_names(values: Sequence[str], using: str, *, is_exclusion: bool
         found += [part.text for part in parts]
         if is_valid_queue_name(text):
             found.append(text)
-    # Don't rely on ``known`` here, which has the name as soon as another worker was started with it.
-    if "*" in found and "*" not in queues_in_use(using):
-        advice = "Name each queue" if is_exclusion else "For all queues, leave out --queue"
-        logger.warning(
-            "action=unknown_name kind=queue value=*: it is read as a name, not a pattern. %s", advice
-        )
     return tuple(dict.fromkeys(found))

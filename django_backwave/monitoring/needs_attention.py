@@ -14,6 +14,7 @@ from django_backwave.monitoring import rules
 from django_backwave.monitoring.findings import MAX_DESCENDANT_QUERIES, Concern
 from django_backwave.monitoring.reads.metrics import MAX_ROWS_READ, Metrics
 from django_backwave.monitoring.reads.waits import stuck_children
+from django_backwave.monitoring.reads.waits.lane_waits import WaitCause
 from django_backwave.store.reads.failures import is_class_name
 from django_backwave.store.reads.queues import BoundedCount
 from django_backwave.why_messages import quote_if_unprintable
@@ -31,6 +32,7 @@ BADGE_LABELS = {
     "silent": gettext_lazy("silent"),
     "disputed": gettext_lazy("disputed"),
     "paused": gettext_lazy("paused"),
+    "stopped": gettext_lazy("limit stopped"),
 }
 
 _UNSERVED_RULES = ("unserved", "unserved-lane", "undeclared-limit")
@@ -70,7 +72,7 @@ type RuleErrorHandler = Callable[[str], AbstractContextManager[object]]
 
 def badge_colour(badge: str) -> str:
     """Return the colour of a badge."""
-    return "warn" if badge in ("silent", "disputed", "paused") else "bad"
+    return "warn" if badge in ("silent", "disputed", "paused", "stopped") else "bad"
 
 
 def overview_concerns(metrics: Metrics, guard: RuleErrorHandler = nullcontext) -> Iterator[Concern]:
@@ -124,14 +126,14 @@ def _merge_queues_with_same_blocker(concerns: list[Concern]) -> Iterator[Concern
     for each in concerns:
         if each.rule == "late" and each.blocker and not conf.queue_thresholds(each.queue):
             shared[each.blocker].append(each)
-    for each in concerns:
+    merged = {id(each) for _first, *others in shared.values() for each in others}
+    for each in (each for each in concerns if id(each) not in merged):
         same_blocker = shared[each.blocker]
-        first, *others = same_blocker if each in same_blocker else [each]
-        if each is first and others:
+        if same_blocker and each is same_blocker[0] and (others := same_blocker[1:]):
             more = _("These queues wait for the same slots: %(queues)s.")
             names = ", ".join(quote_if_unprintable(str(other.queue)) for other in others)
             yield each._replace(text=f"{each.text} {more % {'queues': names}}")
-        elif each is first:
+        else:
             yield each
 
 
@@ -150,8 +152,8 @@ def _match_keys_as_root_cause(concern: Concern) -> Iterable[object]:
 def queue_badges(metrics: Metrics) -> dict[str, list[str]]:
     """Return each queue's badges, the most severe first.
 
-    The badges for a pause and for a missing worker appear immediately, unless ``max_without_worker`` expects
-    that no worker is alive.
+    The badges for a pause, a stopped limit and a missing worker appear immediately, the last one unless
+    ``max_without_worker`` expects that no worker is alive.
     """
     words = defaultdict[str, set[str]](set, {queue: {"paused"} for queue in metrics.paused.queues})
     immediate_rules = () if metrics.is_between_workers else _UNSERVED_RULES
@@ -159,7 +161,10 @@ def queue_badges(metrics: Metrics) -> dict[str, list[str]]:
     for each in root_causes_only(
         each for each in (*unserved, *concerns_except_dead_letters(metrics)) if each.queue is not None
     ):
-        words[str(each.queue)].add(each.word)
+        words[str(each.queue)].add("stopped" if each.rule == "limit-stopped" else each.word)
+    for wait in metrics.lane_waits:
+        if wait.cause is WaitCause.STOPPED:
+            words[wait.queue].add("stopped")
     for queue in (queue for counts in metrics.dead.values() for queue in counts.by_queue):
         words[queue].add("given-up")
     return {queue: [word for word in BADGE_LABELS if word in badges] for queue, badges in words.items()}

@@ -93,7 +93,14 @@ def rules_with_threshold(thresholds: Thresholds) -> list[str]:
 def find_concerns(metrics: Metrics, rules: Iterable[str]) -> Iterator[Concern]:
     """Yield every concern that these rules find. Call this inside ``Metrics.read``."""
     for name in rules:
-        yield from (each._replace(rule=name, word=RULES[name].word) for each in RULES[name].find(metrics))
+        if name in metrics.concerns_by_rule:
+            yield from metrics.concerns_by_rule[name]
+            continue
+        found = []
+        for each in RULES[name].find(metrics):
+            found.append(each._replace(rule=name, word=RULES[name].word))
+            yield found[-1]
+        metrics.concerns_by_rule[name] = found
 
 
 def concerns_above_threshold(

@@ -14,6 +14,9 @@ class Order(models.Model):
     amount = models.PositiveIntegerField("amount in cents")
     created_at = models.DateTimeField(auto_now_add=True)
 
+    # Identifies the form that placed the order. It is unique, so a form that is sent twice places one order.
+    form_token = models.UUIDField(null=True, unique=True, editable=False)
+
     # The number that the payment gateway gave to the charge; empty until it is charged.
     receipt = models.CharField(max_length=50, blank=True, default="")
 

@@ -144,7 +144,9 @@ class OrderCard:
 
     @property
     def can_be_packed(self) -> bool:
-        return self.parcel is None or not self.parcel.unfinished
+        payment = self.receipt and self.receipt.job
+        may_be_paid = bool(self.order.receipt or (payment and payment.job_state is not JobState.CANCELLED))
+        return may_be_paid and not (self.parcel and self.parcel.unfinished)
 
 
 def _format_duration(seconds: float) -> str:

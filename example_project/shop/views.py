@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 from typing import Any
+from uuid import uuid4
 
 from django import forms
 from django.conf import settings
@@ -17,7 +18,7 @@ from django.utils import timezone
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_POST, require_safe
 
-from django_backwave import send_event
+from django_backwave import JobState, send_event
 from django_backwave.amqp import publish
 from django_backwave.models import Job
 from shop.jobs import fulfil_large_order, pack_parcel, send_receipt, tell_customer
@@ -39,6 +40,8 @@ class OrderForm(forms.ModelForm):  # type: ignore[type-arg]
         choices=[(item, f"{item}, {cents / 100:.2f} €") for item, cents in PRICES.items()]
     )
     quantity = forms.IntegerField(min_value=1, max_value=99)
+    # Each page gets a new token. Without ``autocomplete``, Firefox would restore the old one at a reload.
+    token = forms.UUIDField(initial=uuid4, widget=forms.HiddenInput(attrs={"autocomplete": "off"}))
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, label_suffix="", **options)
@@ -47,6 +50,12 @@ class OrderForm(forms.ModelForm):  # type: ignore[type-arg]
         model = Order
         fields = ("email", "item", "quantity")
         widgets = {"email": forms.EmailInput(attrs={"autocomplete": "email"})}
+
+    def save_once(self) -> tuple[Order, bool]:
+        """Return this form's order, and whether it is new. A double click sends the same form twice."""
+        values = {name: self.cleaned_data[name] for name in self.Meta.fields}
+        values["amount"] = PRICES[values["item"]] * values["quantity"]
+        return Order.objects.get_or_create(form_token=self.cleaned_data["token"], defaults=values)
 
 
 @never_cache
@@ -67,7 +76,10 @@ def newest_orders(request: HttpRequest) -> HttpResponse:
 @require_safe
 def track_order(request: HttpRequest, order_id: int) -> HttpResponse:
     """Show the customer's view of an order, with the live progress of its jobs."""
-    return render(request, "shop/track.html", {"order": get_object_or_404(Order, pk=order_id)})
+    order = get_object_or_404(Order, pk=order_id)
+    # A large order's job also succeeds if the card is declined or refunded. Its output says how it ended.
+    process = Job.objects.filter(pk=order.process_job, state=JobState.SUCCEEDED).first()
+    return render(request, "shop/track.html", {"order": order, "outcome": process and process.output})
 
 
 @require_POST
@@ -82,9 +94,9 @@ def place_order(request: HttpRequest) -> HttpResponse:
         return _render_orders_page(request, form, status=400)
     try:
         with transaction.atomic():
-            order = form.save(commit=False)
-            order.amount = PRICES[order.item] * order.quantity
-            order.save()
+            order, is_new = form.save_once()
+            if not is_new:
+                return _redirect_to_earlier_order(request, order)
             paid = send_receipt.enqueue(order.pk)
             order.receipt_job = paid.id
             if "pack" in request.POST:
@@ -109,9 +121,9 @@ def place_large_order(request: HttpRequest) -> HttpResponse:
     if not form.is_valid():
         return _render_orders_page(request, form, status=400)
     with transaction.atomic():
-        order = form.save(commit=False)
-        order.amount = PRICES[order.item] * order.quantity
-        order.save()
+        order, is_new = form.save_once()
+        if not is_new:
+            return _redirect_to_earlier_order(request, order)
         order.process_job = fulfil_large_order.enqueue(order).id
         order.save(update_fields=["process_job"])
     messages.success(request, f"Order {order.pk} was placed. Approve or withdraw it within a minute.")
@@ -134,14 +146,19 @@ def start_packing(request: HttpRequest, order_id: int) -> HttpResponse:
     """Start packing an order: a slow job, which can be cancelled."""
     with transaction.atomic():
         order = get_object_or_404(Order.objects.select_for_update(), pk=order_id)
+        # A parcel that waited for a cancelled payment would be cancelled too.
+        payments = Job.objects.filter(pk=order.receipt_job).exclude(state=JobState.CANCELLED)
+        after = [] if order.receipt else list(payments.values_list("pk", flat=True))
+        if not (order.receipt or after):
+            messages.warning(request, f"Order {order.pk} has no receipt, and can't be packed.")
+            return redirect_to_order(order)
         earlier = Job.objects.filter(pk=order.parcel_job).first()
         if earlier is not None and not earlier.job_state.is_terminal:
             messages.warning(request, f"Order {order.pk} is being packed already.")
             return redirect_to_order(order)
-        payment = Job.objects.filter(pk=order.receipt_job).values_list("pk", flat=True)  # unless pruned
-        order.parcel_job = pack_parcel.using(after=payment).enqueue(order.pk).id
+        order.parcel_job = pack_parcel.using(after=after).enqueue(order.pk).id
         order.save(update_fields=["parcel_job"])
-    messages.success(request, f"Order {order.pk} will be packed.")
+    messages.success(request, f"Order {order.pk} will be packed{' once it is paid' if after else ''}.")
     return redirect_to_order(order)
 
 
@@ -165,6 +182,11 @@ def _has_broker() -> bool:
 def redirect_to_order(order: Order) -> HttpResponse:
     """Redirect to an order's card in the list."""
     return redirect(f"{reverse('shop:orders')}#order-{order.pk}")
+
+
+def _redirect_to_earlier_order(request: HttpRequest, order: Order) -> HttpResponse:
+    messages.info(request, f"This form has placed {order}. It was sent again, which has changed nothing.")
+    return redirect_to_order(order)
 
 
 def _new_form() -> OrderForm:

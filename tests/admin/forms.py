@@ -26,6 +26,11 @@ def form_data(response):
     return {name: unescape(value) for name, value in fields if name != "csrfmiddlewaretoken"}
 
 
+def confirm_all(client, address, typed=None, **options):
+    """Open the page of a bulk operation, and send its form."""
+    return client.post(address, form_data(client.get(address)) | (typed or {}), **options)
+
+
 def initial_form_data(client, address):
     """Return what a browser would send of an untouched form."""
     return {field.name: field.value() for field in client.get(address).context["form"] if field.value()}

@@ -2,8 +2,9 @@
 
 import pytest
 
-from django_backwave.admin.limits import LimitOverrideForm
+from django_backwave.admin.limit_form import LimitOverrideForm
 from django_backwave.admin.schedules.forms import StoredScheduleForm
+from django_backwave.core.limiting.limits import LimitNumbers
 
 
 @pytest.mark.parametrize(
@@ -11,7 +12,7 @@ from django_backwave.admin.schedules.forms import StoredScheduleForm
     [("at_once", "1.000", 1000), ("starts", "5.000", 5000), ("per", "3.600", 3600)],
 )
 def test_limit_form_rejects_an_ambiguous_thousands_separator(field, typed, plain):
-    form = LimitOverrideForm({"at_once": "1", "starts": "1", "per": "1", field: typed})
+    form = LimitOverrideForm({"at_once": "1", "starts": "1", "per": "1", field: typed}, LimitNumbers())
 
     assert f"{typed} can be read in two ways. Write {plain} if" in form.errors[field][0]
 
@@ -21,8 +22,8 @@ def test_schedule_form_rejects_an_ambiguous_thousands_separator():
 
 
 def test_stored_fraction_round_trips_through_the_limit_form():
-    shown = LimitOverrideForm(initial={"per": 1.125})["per"].value()
-    form = LimitOverrideForm({"starts": "1", "per": shown})
+    shown = LimitOverrideForm(None, LimitNumbers(starts=1, per=1.125))["per"].value()
+    form = LimitOverrideForm({"starts": "1", "per": shown}, LimitNumbers())
 
     assert form.is_valid()
     assert form.numbers.per == 1.125

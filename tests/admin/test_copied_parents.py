@@ -1,4 +1,4 @@
-"""A copy waits for the parents that can still succeed. Only the admin's form skips one that has failed."""
+"""A copy waits for the parents that can still succeed. It is refused if one that it needs has failed."""
 
 from dataclasses import replace
 from uuid import UUID
@@ -140,12 +140,15 @@ class TestAParentThatHasNotSucceeded:
         assert answers[unpaid.id].result is operations.RunAgainResult.PARENT_GONE
 
     @cancelling
-    def test_admin_copy_runs_despite_a_failed_parent(self, superuser, end, if_failed, is_pruned):
+    def test_copy_form_refuses_a_child_cancelled_by_its_failed_parent(
+        self, superuser, end, if_failed, is_pruned
+    ):
         old = child_of_a_failure(end, if_failed, is_pruned=is_pruned)
 
-        submit_enqueue_form(superuser, admin_url("job", "enqueue", old.id))
+        page = superuser.get(admin_url("job", "enqueue", old.id))
 
-        assert run_and_get_succeeded_ids() == [str(Job.objects.get(key=old.key, generation=2).pk)]
+        assert "a job that it came after has not succeeded" in page.text
+        assert "form" not in page.context
 
     def test_copy_of_a_run_anyway_child_runs_despite_a_cancelled_parent(self, copy_job, is_pruned):
         new = copy_job(child_of_a_failure("cancel", "run_anyway", is_pruned=is_pruned))
@@ -196,15 +199,35 @@ def test_a_copy_waits_for_the_requeue_of_a_dead_letter(copy_job):
     assert run_and_get_succeeded_ids() == [parent.id, new.id]
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True])
-def test_copy_form_warns_if_a_parent_has_not_succeeded(superuser, is_cancelled):
+def test_copy_form_refuses_a_job_whose_parent_was_cancelled(superuser):
     parent = charge.enqueue(1)
-    old = receipt.using(after=parent).enqueue(1)
-    if is_cancelled:
-        parent.cancel()
+    address = admin_url("job", "enqueue", receipt.using(after=parent).enqueue(1).id)
+    assert "has not succeeded" not in superuser.get(address).text
+    parent.cancel()
     run_jobs()
 
-    assert ("has not succeeded" in superuser.get(admin_url("job", "enqueue", old.id)).text) is is_cancelled
+    assert "has not succeeded" in superuser.get(address).text
+    assert "has not succeeded" in superuser.post(address, {"token": parent.id}).text
+    assert Job.objects.count() == 2
+
+
+@pytest.mark.parametrize(
+    "repair",
+    [lambda parent: parent.requeue(), lambda parent: parent.discard(done=True)],
+    ids=["requeue", "discard as done"],
+)
+def test_a_job_can_be_copied_once_its_failed_parent_is_dealt_with(copy_job, repair):
+    declined.append(1)
+    parent = charge.enqueue(1)
+    old = receipt.using(after=parent, if_failed="cancel").enqueue(1)
+    run_jobs()
+    declined.clear()
+    repair(parent)
+    run_jobs()
+
+    new = copy_job(old)
+
+    assert run_and_get_succeeded_ids() == [new.id]
 
 
 class TestAWorkflowThatIsRunAgain:

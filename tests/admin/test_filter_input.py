@@ -8,6 +8,7 @@ from django_backwave.models import Job, Pause
 from django_backwave.store.maintenance.expire import expire
 from django_backwave.store.operate import bulk
 from tests.admin.conftest import admin_url, page_messages
+from tests.admin.forms import confirm_all
 from tests.support.factories import (
     NOW,
     claimed_job,
@@ -117,12 +118,11 @@ def test_requeue_all_finds_its_jobs_below_any_number_of_newer_ones(superuser, mo
     for _ in range(10):
         ready_job()
     monkeypatch.setattr(bulk, "PAGE_SIZE", 3)
-    monkeypatch.setattr(bulk, "MAX_PAGES", 1)
     monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_SCANS", 1)
     address = admin_url("job", "matching_requeue") + "?state=dead_lettered&error=Timeout"
 
     asked = superuser.get(address).context
-    done = superuser.post(address, {"before": asked["before"]}, follow=True)
+    done = confirm_all(superuser, address, follow=True)
 
     assert (asked["total"], page_messages(done)) == ("1 job", ["1 requeued"])
     assert (job_row(wanted).state, job_row(other).state) == (JobState.READY, JobState.DEAD_LETTERED)

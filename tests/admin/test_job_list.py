@@ -26,7 +26,7 @@ from tests.admin.conftest import (
     staff_client,
     without_retry_error_query,
 )
-from tests.admin.forms import form_data
+from tests.admin.forms import confirm_all, form_data
 from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, sweep
 from tests.support.factories import now_plus, ready_job
 
@@ -122,7 +122,7 @@ def test_rows_say_what_they_wait_for_in_a_fixed_number_of_queries(viewer):
     (failed, text, few), _, (*_, many) = scene(), scene(), scene()
 
     assert f"after step …{failed.id[-8:]} (dead-lettered) and others" in text
-    assert "in the lane mail/<b>; its queue is paused" in text
+    assert "in the lane mail/…; its queue is paused" in text
     assert "discardedValueError" in text
     assert many == few
 
@@ -217,7 +217,7 @@ def test_lane_filter_lists_and_cancels_only_the_jobs_of_that_lane(superuser):
     assert listed_ids(superuser, lane="mail") == job_ids(*flood, *others)
     assert listed_ids(superuser, lane="mail/a") == job_ids(*flood)
 
-    superuser.post(admin_url("job", "matching_cancel") + "?lane=mail/a")
+    confirm_all(superuser, admin_url("job", "matching_cancel") + "?lane=mail/a")
 
     assert listed_ids(superuser, state="cancelled") == job_ids(*flood)
     assert sum(operations.cancel_matching(lane="mail").counts.values()) == len(others)
@@ -229,7 +229,7 @@ def test_cancel_all_by_tag_is_uncapped_and_needs_view_payload(superuser, cancell
     address = admin_url("job", "matching_cancel") + "?tag=customer%3D7"
 
     assert canceller.get(address).status_code == canceller.post(address).status_code == 400
-    superuser.post(address)
+    confirm_all(superuser, address)
 
     assert job_states(*jobs) == "cancelled cancelled ready"
 
@@ -304,7 +304,7 @@ def test_discard_selected_discards_dead_letters_after_confirmation(canceller):
     answer = form_data(asked) | {"_selected_action": form["_selected_action"], "note": "paid"}
     done = canceller.post(JOBS, answer, follow=True)
 
-    assert asked.content.decode().count('name="_selected_action"') == 2
+    assert asked.content.decode().count('name="_selected_action"') == 1
     assert page_messages(done) == ["1 discarded, 1 neither dead-lettered nor quarantined"]
     assert (job_states(*ticked, other), Action.objects.get().detail) == (
         "cancelled ready dead-lettered",
@@ -323,7 +323,7 @@ def test_discard_all_keeps_its_note_and_skips_jobs_newer_than_the_confirmation(s
     refused = superuser.post(address, form | {"note": "\0"})
     response = superuser.post(address, form_data(refused) | {"note": "paid"})
     while response.status_code == 200:
-        response = superuser.post(address, form_data(response))
+        response = superuser.post(address, form_data(response) | {"note": response.context["note"]})
 
     assert "The note must be plain text" in page_messages(refused)[0]
     assert list(Action.objects.values_list("detail", flat=True)) == ["paid", "paid"]

@@ -7,6 +7,7 @@ import pytest
 
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url
+from tests.admin.forms import confirm_all
 from tests.monitoring.support import OVERVIEW_URL
 from tests.store.sequences.support import job_states, plain, planned_errors
 
@@ -66,7 +67,7 @@ def test_a_discard_page_names_the_continuing_sequence_and_links_to_its_cancel(pa
 
     assert "These sequences will continue" in page
     assert "<bdi>c:&lt;a&gt; &amp;b</bdi>" in page
-    superuser.post(link(page, "Cancel its waiting jobs…"))
+    confirm_all(superuser, link(page, "Cancel its waiting jobs…"))
 
     assert job_states(deposit, payout, other) == ["dead-lettered", "cancelled", "waiting"]
     assert "will continue" not in superuser.get(admin_url("job", "discard", deposit.id)).text
@@ -76,7 +77,7 @@ def test_cancel_all_is_offered_for_a_sequence_and_cancels_only_that(superuser):
     jobs = [plain.enqueue(customer) for customer in "aab"]
 
     page = superuser.get(admin_url("job", "changelist"), {"sequence": "c:a"}).text
-    superuser.post(link(page, "Cancel all…"))
+    confirm_all(superuser, link(page, "Cancel all…"))
 
     assert job_states(*jobs) == ["cancelled", "cancelled", "ready"]
 

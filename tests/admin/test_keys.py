@@ -27,6 +27,7 @@ from tests.admin.conftest import (
     staff_client,
     uncapped_counts,
 )
+from tests.admin.forms import confirm_all
 from tests.store.latches.support import enqueue_job
 from tests.store.operate.support import newest_generation
 from tests.support.factories import LEASE, NOW, WORKER, claim, job_row, now_plus, ready_job, snapshot_tables
@@ -296,7 +297,7 @@ def test_key_pages_do_not_query_payloads_without_view_payload(requeuer):
     Job.objects.update(cause="s3cret", output="s3cret")
 
     with CaptureQueriesContext(connections["default"]) as queries:
-        shown = [page_of(requeuer, old)[1], get_job_list(requeuer, key="receipt:7")[0].content.decode()]
+        shown = [page_of(requeuer, old)[1], get_job_list(requeuer)[0].content.decode()]
         shown.append(requeuer.get(admin_url("key", "changelist")).content.decode())
 
     for query in queries:
@@ -478,7 +479,7 @@ def test_a_requeue_is_refused_while_another_generation_is_unfinished(superuser):
     assert page_messages(run_selected(superuser, old, action="requeue_selected")) == [
         "1 skipped because its key has an unfinished generation"
     ]
-    matching = superuser.post(admin_url("job", "matching_requeue") + "?queue=default", follow=True)
+    matching = confirm_all(superuser, admin_url("job", "matching_requeue") + "?queue=default", follow=True)
     assert page_messages(matching) == ["1 skipped because its key has an unfinished generation"]
     assert snapshot_database() == before
 
@@ -488,8 +489,9 @@ def ask_for_selected(client, *jobs):
     return client.post(admin_url("job", "changelist"), ticked, follow=True)
 
 
-def ask_for_all(client, *_jobs):
-    return client.get(admin_url("job", "matching_requeue") + "?queue=default")
+def ask_for_all(client, *jobs):
+    state = "&state=cancelled" if any(job.state == JobState.CANCELLED for job in jobs) else ""
+    return client.get(admin_url("job", "matching_requeue") + f"?queue=default{state}")
 
 
 def warning_of(response):
@@ -555,7 +557,7 @@ def test_bulk_requeue_skips_outdated_generations_unless_the_box_is_unticked(supe
 def test_requeued_child_waits_for_a_parent_skipped_as_outdated(superuser):
     old = newest_generation(state=JobState.DEAD_LETTERED)
     child = enqueue_job(after=[str(old.pk)], queue_name="default")
-    child.cancel()
+    Job.objects.filter(pk=child.id).update(state=JobState.DEAD_LETTERED)  # as after "Run now"
     newest_generation()
 
     page = ask_for_all(superuser)
@@ -585,14 +587,20 @@ def test_stale_page_does_not_requeue_a_job_whose_key_has_a_newer_job(superuser, 
     assert job_row(old).state == JobState.READY
 
 
-def test_bulk_requeue_carries_spare_outdated_to_the_next_request(superuser, monkeypatch):
-    monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_SCANS", 0)
-    newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
+def test_bulk_requeue_warns_of_outdated_generations_on_a_later_page_too(superuser, monkeypatch):
+    monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.MAX_BATCHES", 1)
+    monkeypatch.setattr("django_backwave.store.operate.bulk.BATCH_SIZE", 1)
+    old, _ = newest_generation(state=JobState.DEAD_LETTERED), newest_generation()
+    other = newest_generation("other", state=JobState.DEAD_LETTERED)
+    for job, age in ((old, 2), (other, 1)):
+        Job.objects.filter(pk=job.pk).update(finished_at=now_plus(-age))
 
-    page = submit_requeue(superuser, ask_for_all(superuser))
+    first = ask_for_all(superuser)
+    second = submit_requeue(superuser, first)
 
-    assert "Not done yet" in page.text
-    assert '<input type="hidden" name="spare_outdated"' in page.text
+    assert warning_of(first) == ""
+    assert "Not done yet" in second.text
+    assert "1 job is older than its key" in warning_of(second)
 
 
 def test_run_again_warns_of_an_old_generation_too(superuser):
@@ -619,11 +627,9 @@ def test_the_warning_counts_all_old_generations_and_says_how_a_pruned_job_ended(
 def test_bulk_requeue_requeues_only_the_newest_generation_of_a_key(superuser):
     jobs = [newest_generation(state=JobState.CANCELLED) for _ in range(3)]
 
-    response = superuser.post(admin_url("job", "matching_requeue") + "?queue=default", follow=True)
+    response = confirm_all(superuser, admin_url("job", "matching_requeue") + "?state=cancelled", follow=True)
 
-    assert page_messages(response) == [
-        "1 requeued, 2 skipped because their keys have an unfinished generation"
-    ]
+    assert page_messages(response) == ["1 requeued, 2 left out because their keys have newer jobs"]
     assert [job_row(job).state for job in jobs] == [JobState.CANCELLED, JobState.CANCELLED, JobState.READY]
 
 
@@ -767,3 +773,14 @@ def test_the_page_of_a_keys_only_job_names_no_generation(superuser):
 
     assert "Remembered" in dict(key.facts)
     assert "Generation" not in text
+
+
+@pytest.mark.parametrize(
+    ("typed", "found"), [(" order:7\t", "order:7"), ("“order:7”", "order:7"), ("a ", "a ")]
+)
+def test_key_search_ignores_what_surrounds_a_pasted_key(superuser, typed, found):
+    newest_generation("order:7"), newest_generation("a ")
+
+    listed = superuser.get(admin_url("key", "changelist"), {"q": typed}).context["cl"].result_list
+
+    assert [each.key for each in listed] == [found]

@@ -12,6 +12,7 @@ from django_backwave.core.outcome import ErrorInfo, Failed, Snoozed, Unroutable
 from django_backwave.models import Job
 from django_backwave.monitoring.reads import job_list
 from tests.admin.conftest import admin_url
+from tests.admin.forms import confirm_all
 from tests.support.factories import claimed_job, job_row, make_report, now_plus, ready_job, settle_reports
 
 pytestmark = [
@@ -161,7 +162,7 @@ def test_cancel_all_takes_only_the_jobs_of_the_tab(superuser, jobs, phase):
     assert address in superuser.get(JOBS, {"state": phase}).text
     assert superuser.get(address).context["filters"] == [("State", phase)]
 
-    superuser.post(address)
+    confirm_all(superuser, address)
 
     assert set(Job.objects.filter(state=JobState.CANCELLED)) == jobs[phase]
 

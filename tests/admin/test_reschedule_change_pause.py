@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime
 from importlib import import_module
-from types import SimpleNamespace
 
 import pytest
 from django.contrib.admin import site
@@ -22,9 +21,9 @@ from django_backwave.admin.jobs.views import JobAdmin
 from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Pause
-from django_backwave.store.operate import bulk, pause
+from django_backwave.store.operate import actions, bulk, pause
 from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, page_messages, staff_client
-from tests.admin.forms import form_data
+from tests.admin.forms import confirm_all, form_data
 from tests.support.factories import claimed_job, job_row, now_plus, ready_job, snapshot_tables
 
 import_module("tests.api.handlers")  # it makes the queue "mail" known
@@ -320,6 +319,7 @@ def test_typed_names_are_stripped_but_existing_queue_names_are_kept_exactly(oper
     page = operator.get(admin_url("pause", "changelist")).content.decode()
     assert re.findall(r'<input type="text"[^>]* name="(\w+)"', page) == ["typed", "typed"]
 
+    ready_job(name="shop.send")
     operator.post(admin_url("pause", "pause"), {"kind": "queue", "typed": "mail "})
     operator.post(admin_url("pause", "pause"), {"kind": "name", "typed": " shop.send\t"})
     operator.post(admin_url("pause", "pause"), {"kind": "queue", "target": "bulk "})
@@ -349,7 +349,7 @@ def test_pause_and_cancel_all_work_on_another_database_in_arabic(superuser):
         superuser.post(admin_url("pause", "pause"), {"kind": "queue", "target": "mail"})
         page = superuser.get(admin_url("pause", "changelist"))
         assert 'waits=due&amp;queue=mail">1<' in page.text
-        superuser.post(admin_url("job", "matching_cancel") + "?queue=mail")
+        confirm_all(superuser, admin_url("job", "matching_cancel") + "?queue=mail")
     assert Pause.objects.using("other").count() == 1
     assert Job.objects.using("other").get().state == JobState.CANCELLED
 
@@ -397,9 +397,11 @@ def test_cancel_all_confirmation_shows_the_count_and_cancels_nothing(superuser, 
     assert "<strong>3 jobs</strong>" in page
     assert "Name contains" in page
     assert "No filter is set" in superuser.get(admin_url("job", "matching_cancel")).content.decode()
-    monkeypatch.setattr(bulk, "MAX_COUNTED", 2)
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
+    monkeypatch.setattr(pages, "MAX_BATCHES", 1)
     page = superuser.get(admin_url("job", "matching_cancel") + "?queue=mail").content.decode()
-    assert "At least 2 jobs" in page
+    assert "<strong>2 jobs</strong>" in page
+    assert "More may match" in page
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 0
 
 
@@ -410,10 +412,10 @@ def test_cancel_all_continues_over_several_requests_until_done(superuser):
     other = ready_job(queue="other")
     address = admin_url("job", "matching_cancel") + "?queue=mail"
 
-    first = superuser.post(address)
+    first = confirm_all(superuser, address)
     assert first.status_code == 200
     assert "4 cancelled" in first.content.decode()
-    assert "Continue" in first.content.decode()
+    assert "<strong>4 jobs</strong>" in first.content.decode()
     second = superuser.post(address, form_data(first))
     assert form_data(second)["CANCELLED"] == "8"
     last = superuser.post(address, form_data(second), follow=True)
@@ -431,7 +433,7 @@ def test_cancel_all_keeps_its_running_count_with_use_thousand_separator(superuse
     address = admin_url("job", "matching_cancel")
 
     with override_settings(USE_THOUSAND_SEPARATOR=True):
-        first = superuser.post(address, {"CANCELLED": "1000"})
+        first = confirm_all(superuser, address, {"CANCELLED": "1000"})
         second = superuser.post(address, form_data(first))
 
     assert form_data(second)["CANCELLED"] == "1008"
@@ -439,12 +441,13 @@ def test_cancel_all_keeps_its_running_count_with_use_thousand_separator(superuse
 
 @pytest.mark.usefixtures("small_bulk_batches")
 def test_requeue_all_applies_keep_failures_in_every_request(superuser):
-    for _ in range(5):
-        ready_job(state=JobState.DEAD_LETTERED, failures=2)
+    for age in range(5):
+        ready_job(state=JobState.DEAD_LETTERED, failures=2, finished_at=now_plus(-age))
     address = admin_url("job", "matching_requeue")
 
-    first = superuser.post(address, {"keep_failures": "on"})
-    superuser.post(address, form_data(first))
+    first = confirm_all(superuser, address, {"keep_failures": "on"})
+    assert 'name="keep_failures" checked' in first.text
+    superuser.post(address, form_data(first) | {"keep_failures": "on"})
 
     assert set(Job.objects.values_list("state", "failures")) == {(JobState.READY, 2)}
 
@@ -471,7 +474,7 @@ class SingleTenantJobAdmin(JobAdmin):
 
 def test_cancel_all_affects_only_jobs_that_the_user_may_see(superuser, rf):
     mine, other = ready_job(name="mine"), ready_job(name="other")
-    request = rf.post("/", {})
+    request = rf.post("/", form_data(superuser.get(admin_url("job", "matching_cancel"))))
     request.user = User.objects.get(username="root")
     request.session, request._messages = {}, CookieStorage(request)
     admin = SingleTenantJobAdmin(Job, site)
@@ -485,7 +488,7 @@ def test_cancel_all_affects_only_jobs_that_the_user_may_see(superuser, rf):
 
 
 def test_cancel_all_without_matching_jobs_says_nothing_matched(superuser):
-    assert page_messages(superuser.post(admin_url("job", "matching_cancel"), follow=True)) == [
+    assert page_messages(confirm_all(superuser, admin_url("job", "matching_cancel"), follow=True)) == [
         "Nothing matched."
     ]
 
@@ -501,7 +504,9 @@ def test_cancel_all_returns_400_for_unsupported_filters(superuser, query):
     assert job_row(job).state == JobState.READY
 
 
-@pytest.mark.parametrize("form", [{"before": "nonsense"}, {"CANCELLED": "x"}])
+@pytest.mark.parametrize(
+    "form", [{"rest": "nonsense"}, {"counted": "AAAA"}, {"counted": "ä"}, {"CANCELLED": "x"}]
+)
 def test_cancel_all_returns_400_for_invalid_form_data(superuser, form):
     assert superuser.post(admin_url("job", "matching_cancel"), form).status_code == 400
 
@@ -520,24 +525,14 @@ def test_cancel_all_commits_each_batch_even_with_atomic_requests(monkeypatch):
             raise ZeroDivisionError
         return cancel_step(*args, **options)
 
-    cancel_step = bulk.cancel_batch
-    monkeypatch.setattr(bulk, "cancel_batch", second_fails)
+    cancel_step = actions.record_actions
+    monkeypatch.setattr(actions, "record_actions", second_fails)
     settings = connections["default"].settings_dict
     try:
         settings["ATOMIC_REQUESTS"] = True
         with pytest.raises(ZeroDivisionError):
-            superuser.post(admin_url("job", "matching_cancel"))
+            confirm_all(superuser, admin_url("job", "matching_cancel"))
     finally:
         settings["ATOMIC_REQUESTS"] = False
 
     assert Job.objects.filter(state=JobState.CANCELLED).count() == Action.objects.count() == 2
-
-
-@pytest.mark.parametrize("version", [(10, 11, 4), (10, 11, 5), (11, 0, 2), (11, 0, 3)])
-def test_cancel_all_warns_on_a_mariadb_that_shuffles_ids(superuser, monkeypatch, version):
-    server = SimpleNamespace(mysql_is_mariadb=True, mysql_version=version)
-    monkeypatch.setattr("django_backwave.admin.jobs.actions.bulk_operations.connections", {"default": server})
-
-    page = superuser.get(admin_url("job", "matching_cancel"), {"queue": "default"})
-
-    assert ("will miss some jobs" in page.text) is (version in [(10, 11, 4), (11, 0, 2)])

@@ -14,7 +14,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Schedule
 from tests.admin.conftest import admin_url, page_messages, staff_client
 from tests.admin.forms import initial_form_data, preview_and_save, previewed_form_data
-from tests.features.schedules.handlers import tick, unkeyable
+from tests.features.schedules.handlers import daily, tick, unkeyable
 from tests.features.schedules.support import (
     HOUR,
     declare_schedule,
@@ -81,16 +81,24 @@ def test_form_accepts_intervals_and_hashed_cron_fields(superuser, page):
         assert [Schedule.objects.get().next_at] == schedules.upcoming(when, count=1, name="report")
 
 
-def test_misleading_cron_step_gets_a_warning_but_can_be_saved(superuser):
-    form = FORM | {"when": "0 0 */90 * *", "tz": "EST"}
+@pytest.mark.parametrize("page", ["edit", "time"])
+@pytest.mark.parametrize(("when", "said"), [("0 0 */90 * *", "every 90 days"), ("0 * * * *", "comes again")])
+def test_forms_refuse_an_oversized_step_and_a_key_that_repeats(superuser, page, when, said):
+    schedules.put("report", daily, "@daily", tz="UTC", occurrence="day:%Y-%m-%d %I")
+    form = initial_form_data(superuser, schedule_url(page)) | {"when": when, "_save": f"{when} UTC"}
 
-    for page in (
-        superuser.post(schedule_url("add"), form),
-        preview_and_save(superuser, schedule_url("add"), form, follow=True),
-    ):
-        assert "does not mean every 90 days" in response_text(page)
-        assert "At 00:00 on day 1 of the month" in response_text(page)
-    assert Schedule.objects.get().rule == "0 0 */90 * * EST"
+    assert said in response_text(superuser.post(schedule_url(page), form))
+    assert Schedule.objects.values_list("rule", "override").get() == ("0 0 * * * UTC", None)
+
+
+def test_the_page_of_a_schedule_points_out_its_oversized_step(superuser):
+    schedules.put("report", tick, "@daily")
+    Schedule.objects.update(rule="0 0 */90 * * EST")
+
+    page = response_text(superuser.get(schedule_url("change")))
+
+    assert "does not mean every 90 days" in page
+    assert "At 00:00 on day 1 of the month" in page
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ from django_backwave.models import Action, Job, Limit, Pause
 from django_backwave.store.database import unresponsive
 from tests.admin import form_handlers
 from tests.admin.conftest import page_messages, staff_client
-from tests.admin.forms import initial_form_data, preview_and_save, submit_enqueue_form
+from tests.admin.forms import form_data, initial_form_data, preview_and_save, submit_enqueue_form
 from tests.app.models import Entry
 from tests.integration.shards.jobs import save_entry
 from tests.support.factories import NOW, claimed_job, job_row, make_report, ready_job, settle_reports
@@ -169,6 +169,9 @@ def test_an_operation_changes_only_its_database(superuser, mount_sites, page, fo
     mount_sites()
     there = ready_job(using="other")
     twin = ready_job(id=there.pk)
+
+    if "matching" in page:
+        form = form_data(superuser.get(OTHER + page))
 
     response = superuser.post(OTHER + page.format(there.pk), form | {"_selected_action": there.pk})
 

@@ -10,7 +10,6 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_backwave import JobState
-from django_backwave.logs import warn_once
 from django_backwave.management import arguments
 from django_backwave.management.commands import backwave_status
 from django_backwave.models import Job, Key, Worker
@@ -44,7 +43,7 @@ def test_empty_or_overlong_queue_name_is_rejected(line, typed, monkeypatch):
     ("typed", "meant", "warnings"),
     [
         (["mail,default"], ("mail", "default", "mail,default"), []),
-        (["eu,us"], ("eu", "us", "eu,us"), ["awkward_queue"]),
+        (["eu,us"], ("eu", "us", "eu,us"), []),
         ([" mail"], ("mail", " mail"), []),
         (["", "mail"], ("mail",), ["unusable_queue"]),
         (["mail,"], ("mail", "mail,"), ["unusable_queue"]),
@@ -52,7 +51,6 @@ def test_empty_or_overlong_queue_name_is_rejected(line, typed, monkeypatch):
     ],
 )
 def test_comma_separated_queue_option_also_selects_the_literal_name(typed, meant, warnings, caplog):
-    warn_once.cache_clear()
     for queue in ("mail", "default", "eu,us"):
         ready_job(queue=queue)
 

@@ -15,6 +15,7 @@ from django.core.management import CommandError, call_command
 from django_backwave import operations
 from django_backwave.core.states import JobState
 from django_backwave.models import Job
+from django_backwave.store.operate import pause as pause_store
 from django_backwave.store.running.heartbeat import register_worker
 from tests.support.factories import claimed_job, ready_job
 from tests.support.processes import run_command
@@ -109,7 +110,7 @@ def test_unserved_queue_is_also_listed_when_a_threshold_is_exceeded():
 def test_paused_queue_is_listed_and_still_exceeds_max_due_age():
     ready_job(now=datetime.now(UTC) - timedelta(hours=2), queue="mail")
     operations.pause(queue="mail")
-    operations.pause(name="shop.jobs.send")
+    pause_store.pause(pause_store.NAME, "shop.jobs.send", using="default")
 
     out, err, code = status("--max-due-age", "60")
 

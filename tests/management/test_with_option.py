@@ -16,7 +16,7 @@ def patch_argv(monkeypatch):
 
 
 def parse_command(text, pythonpath=None):
-    return parse_with_option(text, pythonpath=pythonpath, reloads=True).command
+    return parse_with_option(text, pythonpath=pythonpath).command
 
 
 @pytest.mark.parametrize("text", ["runserver 8001", "backwave_worker --queue reports"])

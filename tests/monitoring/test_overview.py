@@ -19,6 +19,7 @@ from django_backwave.monitoring.needs_attention import root_causes_only
 from django_backwave.monitoring.reads import metrics
 from django_backwave.store import tally
 from tests.admin.conftest import admin_url, staff_client
+from tests.admin.forms import confirm_all
 from tests.features.schedules.support import declare_task_schedule, start_scheduler
 from tests.monitoring import handlers
 from tests.monitoring.support import (
@@ -338,7 +339,7 @@ def test_requeue_and_discard_buttons_affect_only_their_failure_group(superuser, 
     listed = superuser.get(button.replace(f"matching/{verb}/", "")).context["cl"].result_list
     assert {job.pk for job in listed} == group
 
-    superuser.post(button)
+    confirm_all(superuser, button)
 
     assert set(Job.objects.filter(state=state).values_list("pk", flat=True)) == group
 

@@ -7,11 +7,16 @@ from datetime import UTC, datetime
 import pytest
 from django.db import connection
 
+from django_backwave import JobState
+from django_backwave.base.ids import new_id
 from django_backwave.core.tally import RETENTION_MINUTES, Span, TallyKey, minute_of, sum_by_key
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from django_backwave.store import tally
 from tests.monitoring.support import FULL_SIZE, OVERVIEW_URL
 from tests.monitoring.why.support import register_live_worker
+from tests.support.commands import call_backwave_command
+from tests.support.factories import NOW, now_plus, ready_job
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -79,3 +84,41 @@ def test_overview_of_many_jobs_is_complete_within_its_query_budget(superuser, dj
     for address in (OVERVIEW_URL, f"{OVERVIEW_URL}?span=week", "/backwave/metrics") if FULL_SIZE else ():
         seconds = statistics.median(timeit.repeat(lambda at=address: superuser.get(at), number=1, repeat=9))
         print(f"\n{rows:,} jobs, {address}: {seconds * 1000:.0f} ms")  # noqa: T201
+
+
+def fill_many_queues():
+    """Give 300 queues a due job each, and every tenth of them more jobs, of each kind."""
+    columns = Job.objects.values().get(pk=ready_job().pk)
+    kinds = [
+        {},
+        {"priority": 5},
+        {"due_at": now_plus(60)},
+        {"due_at": now_plus(7200)},
+        {"state": JobState.WAITING},
+        {"state": JobState.WAITING, "lane": "mail/"},
+    ]
+    Job.objects.bulk_create(
+        Job(**columns | {"id": new_id(), "queue": f"queue-{number}"} | kind)
+        for number in range(300)
+        for kind in (kinds[:1] if number % 10 else kinds * (number // 100 + 1))
+    )
+
+
+@pytest.mark.parametrize("bounds", [ReadBounds(), ReadBounds(due=5, later=5, waiting=5)])
+def test_queues_that_are_counted_together_have_the_same_counts_as_singly(bounds):
+    fill_many_queues()
+    metrics = Metrics("default", bounds, now=NOW)
+    queues = metrics.queues(())
+
+    assert {queue: metrics.backlog(queue) for queue in queues} == {
+        queue: metrics._count_backlog(queue, bounds.due) for queue in queues
+    }
+
+
+def test_status_makes_no_statement_for_each_queue(django_assert_max_num_queries):
+    fill_many_queues()
+    Job.objects.filter(state=JobState.WAITING).delete()
+    register_live_worker(now=None)
+
+    with django_assert_max_num_queries(150):
+        assert "queue-299 " in call_backwave_command("status")[1]

@@ -8,8 +8,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from django_backwave import operations
 from django_backwave.models import Job, Pause
+from django_backwave.store.operate import pause as pause_store
 from tests.docs.code_blocks import DOCS
 from tests.monitoring.support import TOKEN, add_to_tally, dead_letter_id
 from tests.monitoring.why.support import register_live_worker
@@ -27,8 +27,18 @@ pytestmark = [
 ]
 
 
+def dashboard_panels():
+    return json.loads((DOCS / "monitoring" / "grafana.json").read_text())["panels"]
+
+
+def panel_query(panel):
+    return panel["targets"][0]["expr"].replace("$queue", ".*").replace("$database", ".*")
+
+
 @pytest.fixture
-def query_prometheus(live_server, tmp_path, clock):
+def query_prometheus(django_db_setup, live_server, tmp_path, clock):
+    # Before the test database is set up, it looks like one in memory, and the server's threads would share
+    # the test's connection.
     require_program("prometheus")
     targets = [{"targets": [live_server.url.removeprefix("http://")], "labels": {"pod": pod}} for pod in "ab"]
     scraping = {
@@ -79,7 +89,7 @@ def test_each_dashboard_panel_has_data_and_each_alert_rule_triggers(query_promet
     wait_until(lambda: query_prometheus("backwave_wait_seconds_count") == [11, 11])
 
     def highest(panel):
-        query = panel["targets"][0]["expr"].replace("$queue", ".*").replace("$database", ".*")
+        query = panel_query(panel)
         return wait_until(
             lambda: max(query_prometheus(query), default=0) > 0 and max(query_prometheus(query)), what=query
         )
@@ -89,9 +99,9 @@ def test_each_dashboard_panel_has_data_and_each_alert_rule_triggers(query_promet
         start_jobs(),
         Job.objects.filter(name="single").update(due_at=now_plus(-999), enqueued_at=now_plus(-999)),
     )
-    operations.pause(name="old"), Pause.objects.update(at=now_plus(-9999))
-    dashboard = json.loads((DOCS / "monitoring" / "grafana.json").read_text())
-    shown = {panel["title"]: highest(panel) for panel in dashboard["panels"]}
+    pause_store.pause(pause_store.NAME, "old", using="default")
+    Pause.objects.update(at=now_plus(-9999))
+    shown = {panel["title"]: highest(panel) for panel in dashboard_panels()}
     assert (len(shown), shown["Due jobs"], shown["Silent workers"], shown["Wait behind limits"]) == (
         12,
         1,
@@ -104,3 +114,30 @@ def test_each_dashboard_panel_has_data_and_each_alert_rule_triggers(query_promet
         lambda: len(query_prometheus('count by (alertname) (ALERTS{database="default"})')) == 6,
         what=lambda: query_prometheus("count by (alertname) (ALERTS)"),
     )
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "share"),
+    [((1, 1), (2, 0), 1), ((0, 8), (8, 0), 1), ((8, 0), (2, 6), 1), ((1, 3), (2, 2), 0.5)],
+)
+def test_slots_in_use_does_not_add_up_the_slots_of_two_scrapes(older, newer, share, tmp_path):
+    """Two web processes report the same workers, but are scraped at different times."""
+    promtool = require_program("promtool", package="prometheus")
+    [panel] = [each for each in dashboard_panels() if each["title"] == "Slots in use"]
+    series = [
+        {
+            "series": f'backwave_worker_slots{{job="shop",database="default",pod="{pod}",state="{state}"}}',
+            "values": str(count),
+        }
+        for pod, counts in (("a", older), ("b", newer))
+        for state, count in zip(("busy", "free"), counts, strict=True)
+    ]
+    expected = {"expr": panel_query(panel), "exp_samples": [{"labels": "{}", "value": share}]}
+    scenario = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
+    (tmp_path / "slots.yml").write_text(json.dumps({"tests": [scenario]}))
+
+    result = subprocess.run(
+        [promtool, "test", "rules", "slots.yml"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+
+    assert result.returncode == 0, result.stdout + result.stderr

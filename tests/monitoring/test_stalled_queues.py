@@ -290,6 +290,18 @@ def test_low_queue_is_not_late_while_a_strict_worker_drains_the_high_queue(job_i
     ]
 
 
+@pytest.mark.only_on("sqlite")
+def test_strict_order_is_explained_although_the_high_queue_has_a_corrupt_priority(job_in_low_queue):
+    corrupt = enqueue_job(queue_name="high")
+    enqueue_job(queue_name="high"), record_success_in_high_queue(), announce_worker(**STRICT)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE django_backwave_job SET priority = 'urgent' WHERE id = %s", [UUID(corrupt.id).hex]
+        )
+
+    assert [each.code for each in why(job_in_low_queue).reasons] == ["strict-order"]
+
+
 def test_low_queue_of_a_strict_worker_is_late_after_its_max_due_age(job_in_low_queue, settings):
     settings.BACKWAVE = settings.BACKWAVE | {"THRESHOLDS": {"queues": {"low": {"max_due_age": 300}}}}
     enqueue_job(queue_name="high"), record_success_in_high_queue(), announce_worker(**STRICT)

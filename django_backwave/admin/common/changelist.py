@@ -163,10 +163,10 @@ class KeysetChangeList(ChangeList):
         if page.after is not None:
             self.after_url = self.get_query_string({AFTER_VAR: page.after.to_url_token()})
         if page.searched_to is not None:
-            self.searched = _partial_search_message(page.rows, page.searched_to)
+            self.searched = _partial_search_message(page.rows, self.opts.verbose_name_plural)
 
 
-def _partial_search_message(rows: Sequence[Any], end: RowPosition) -> str:
+def _partial_search_message(rows: Sequence[Any], plural: Any) -> str:
     found = ngettext("%(count)d found", "%(count)d found", len(rows)) % {"count": len(rows)}
-    text = _("Searched %(window)s jobs, %(found)s. You can search further.")
-    return text % {"window": f"{MAX_SCANNED_ROWS:,}", "found": found}
+    text = _("Searched %(window)s %(rows)s, %(found)s. You can search further.")
+    return text % {"window": f"{MAX_SCANNED_ROWS:,}", "rows": plural, "found": found}

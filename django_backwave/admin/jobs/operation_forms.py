@@ -10,17 +10,16 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common.number_fields import StrictIntegerField
-from django_backwave.base.timestamps import to_utc
+from django_backwave.base.reprs import short_repr
+from django_backwave.client.arguments.payload import encode_event
 from django_backwave.client.datetime_checks import check_datetime
 from django_backwave.client.name_checks import (
     check_declared_step_name,
     check_operator_note,
-    check_queue_and_warn,
+    check_queue,
 )
-from django_backwave.client.payload import encode_event, short_repr
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MAX_PRIORITY, MIN_PRIORITY, QUEUE_LENGTH
-from django_backwave.core.states import PENDING
 from django_backwave.core.text.jsontext import decode_json
 from django_backwave.core.text.user_input import clean_input
 from django_backwave.exceptions import InvalidJob
@@ -61,7 +60,7 @@ def _invalid_input_error(label: str, typed: str | None, reason: str, example: st
     )
 
 
-def parse_reschedule_form(form: QueryDict, job: Job) -> dict[str, Any]:
+def parse_reschedule_form(form: QueryDict, _job: Job) -> dict[str, Any]:
     """Parse a job's new due time. Raises ValidationError."""
     now, zone = clock.read(jobs_database()), timezone.get_current_timezone()
     label, typed = _("Due"), form.get("due_at")
@@ -79,9 +78,6 @@ def parse_reschedule_form(form: QueryDict, job: Job) -> dict[str, Any]:
         raise _invalid_input_error(
             label, typed, reason % {"instant": read.isoformat(" ", "seconds")}, example
         )
-    if job.state in PENDING and job.expires_at and to_utc(job.expires_at) <= due_at:
-        reason = _("The job expires by then. To remove its expiry, cancel and requeue it first.")
-        raise ValidationError(reason)
     return {"due_at": due_at}
 
 
@@ -114,7 +110,7 @@ def parse_priority_and_queue_form(form: QueryDict, job: Job) -> dict[str, Any]:
 def _clean_queue_name(typed: str) -> str:
     queue = clean_field(forms.CharField(max_length=QUEUE_LENGTH), clean_input(typed), _("Queue"), "default")
     try:
-        return check_queue_and_warn(queue, "the job")
+        return check_queue(queue, "the job")
     except InvalidJob as error:
         raise _invalid_input_error(_("Queue"), typed, str(error), "default") from error
 

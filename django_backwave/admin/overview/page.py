@@ -116,6 +116,8 @@ def _select_problems_to_show(
 def _build_problem_list_item(
     concern: Concern, metrics: Metrics, viewer: OverviewViewer, site: str | None, *, show_database: bool
 ) -> ProblemListItem:
+    if not viewer.may_view("payload"):
+        concern = concern.without_tenant()
     job_id = None if metrics.failed else metrics.read(concern.example)
     line = partial(
         ProblemListItem, concern.word, display.badge(BADGE_LABELS[concern.word], badge_colour(concern.word))
@@ -129,6 +131,8 @@ def _build_problem_list_item(
         return line(text, format_html("<code>manage.py {} --database {}</code>", command, argument))
     if not concern.model:  # no admin page has more details, so show the remedy
         return line(f"{text} {concern.remedy}", "")
+    if concern.remedy and not job_id:  # there is no "Why?" that would lead to the remedy
+        text = f"{text} {concern.remedy}"
     lists = {
         "job": _("Jobs"),
         "worker": _("Workers"),

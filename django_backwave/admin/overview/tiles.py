@@ -64,9 +64,21 @@ def summary_tiles(
         SummaryTile(
             _("Due in the next hour"),
             str(sum((each.soon for each in backlogs.values()), rest)),
-            _("due now: %(count)s") % {"count": sum((each.due for each in backlogs.values()), rest)},
+            _describe_due_now(metrics, backlogs),
         ),
     ]
+
+
+def _describe_due_now(metrics: Metrics, backlogs: Mapping[str, Backlog]) -> str:
+    """Count the jobs that "Oldest due job" looks at. Those that wait under a limit are due too."""
+    has_unlisted = not {*metrics.ready_queues, *metrics.queues_with_lanes} <= backlogs.keys()
+    # A job that workers keep handing back is late, although each of them sets its due time anew.
+    rest = BoundedCount(more=has_unlisted or bool(metrics.released_routable_jobs))
+    limited = sum((each.limited for each in backlogs.values()), BoundedCount())
+    due = sum((each.due for each in backlogs.values()), rest + limited)
+    if limited.value:
+        return _("due now: %(count)s, of which %(limited)s under limits") % {"count": due, "limited": limited}
+    return _("due now: %(count)s") % {"count": due}
 
 
 def format_rate(value: float) -> str:

@@ -61,7 +61,7 @@ def _may_stand_for(value: Any, annotated: type) -> bool:
         return True  # a class such as EmailStr is only a marker, which type checkers read as ``str``
     if annotated in (bool, int, float):
         return kind is annotated or (kind, annotated) == (int, float)
-    if kind is list and issubclass(annotated, tuple):
+    if (kind is list and issubclass(annotated, tuple)) or (kind, annotated) == (str, bytes):
         return True
     try:
         return isinstance(value, annotated) or issubclass(annotated, kind)

@@ -10,7 +10,7 @@ from django.core.exceptions import ValidationError
 from django.utils.dateparse import parse_date, parse_datetime
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.client.payload import short_repr
+from django_backwave.base.reprs import short_repr
 from django_backwave.core.text.user_input import clean_input
 
 #: The year comes first, because other orders are ambiguous. The time needs a colon, because Python would

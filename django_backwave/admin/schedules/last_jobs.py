@@ -6,6 +6,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
+from django_backwave.admin.common.base import VIEW_PAYLOAD
 from django_backwave.admin.common.filters import name_equals
 from django_backwave.admin.common.links import admin_url, job_link, link_or_text
 from django_backwave.admin.common.paging import PaginationPlan, read_page
@@ -39,6 +40,8 @@ def last_jobs_table(request: HttpRequest, schedule: ScheduleDisplay, site: Admin
         ids = generations.job_ids_with_key(
             query["key"], last and last.queue, limit=MAX_JOBS, using=visible.db
         )
+        if not request.user.has_perm(VIEW_PAYLOAD):  # the filter by key needs that permission
+            query = {"job": schedule.job_name}
     else:
         title, query = _("Last jobs of this name"), {"job": schedule.job_name}
         plan = PaginationPlan(unindexed=name_equals(schedule.job_name))

@@ -60,6 +60,7 @@ class Command(EscapingCommand):
 
     def _check(self, current: Manifest, file: Path) -> None:
         committed = _read_manifest(file)
+        current = jobs.with_unknown_types_from(committed, current)
         if jobs.is_up_to_date(committed, current):
             self.stdout.write(f"{file} is up to date: {_format_job_count(current)}.")
             return

@@ -1,6 +1,6 @@
 """``manage.py backwave_status``: shows queues, workers and unserved work, for people and for alerting."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from itertools import chain, islice
 from typing import Any
@@ -17,6 +17,7 @@ from django_backwave.features.schedules.reads import MAX_LISTED_SCHEDULES
 from django_backwave.management.arguments import int_parser, seconds_parser
 from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import other_databases, require_usable_database
+from django_backwave.management.formatting import format_table
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import collect_status
 from django_backwave.models.readable import skipping_unreadable
@@ -136,7 +137,7 @@ class Command(ExitCodeCommand, ShardedCommand):
     def _print_status(self, status: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
         rows = [[_format_cell(queue, column) for column in _COLUMNS] for queue in status["queues"]]
         empty = "No jobs." if status["dead_counted"] else "No unfinished jobs."
-        self.stdout.write(_format_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
+        self.stdout.write(format_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
         if not status["dead_counted"]:
             self.stdout.write(
                 f"More than {MAX_COUNT:,} jobs are dead letters. Use --exact to count them by queue."
@@ -152,7 +153,7 @@ class Command(ExitCodeCommand, ShardedCommand):
             for worker in status["workers"]
         ]
         self.stdout.write(
-            _format_table(["worker", "queues", "concurrency", "seen"], rows, build_reason("no-worker").text)
+            format_table(["worker", "queues", "concurrency", "seen"], rows, build_reason("no-worker").text)
         )
         parts = (
             _format_consumer_table(status["consumers"]),
@@ -255,7 +256,7 @@ def _format_consumer_table(consumers: list[dict[str, Any]]) -> str:
         ]
         for each in consumers
     ]
-    return _format_table(["consumer", "broker queues", "seen"], rows, "")
+    return format_table(["consumer", "broker queues", "seen"], rows, "")
 
 
 def _format_schedule_table(schedules: list[dict[str, Any]]) -> str:
@@ -269,7 +270,7 @@ def _format_schedule_table(schedules: list[dict[str, Any]]) -> str:
         ]
         for each in schedules
     ]
-    table = _format_table(["schedule", "source", "rule", "last (UTC)", "next (UTC)", "condition"], rows, "")
+    table = format_table(["schedule", "source", "rule", "last (UTC)", "next (UTC)", "condition"], rows, "")
     if sum(each["source"] == "stored" for each in schedules) >= MAX_LISTED_SCHEDULES:
         table += (
             "\nThese are the stored schedules that are in trouble or come due first. The admin lists all."
@@ -290,7 +291,7 @@ def _format_lane_table(lanes: list[dict[str, Any]]) -> str:
         ]
         for each in lanes
     ]
-    return _format_table(
+    return format_table(
         ["lane", "queue", "waiting", "limit", "running", "rate", "closed until (UTC)"], rows, ""
     )
 
@@ -310,11 +311,3 @@ def _format_cell(queue: dict[str, Any], column: str) -> str:
     if value is None:
         return "-" if column == "oldest_due_age" else "?"
     return quote_if_unprintable(str(value))
-
-
-def _format_table(headings: Sequence[str], rows: Sequence[Sequence[str]], empty_text: str) -> str:
-    if not rows:
-        return empty_text
-    widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
-    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in (headings, *rows))
-    return "\n".join(lines)

@@ -12,6 +12,7 @@ from django.utils.connection import ConnectionDoesNotExist
 from django_backwave import schedules
 from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import require_usable_database
+from django_backwave.management.formatting import format_reasons
 from django_backwave.management.public_schema import in_schema_of_jobs
 from django_backwave.monitoring.why import why
 from django_backwave.reasons import Answer, ScheduleAnswer
@@ -59,11 +60,7 @@ def _format_as_json(answer: Answer | ScheduleAnswer) -> str:
 
 
 def _format_as_text(answer: Answer | ScheduleAnswer) -> str:
-    lines = []
+    reasons = format_reasons(answer.reasons)
     if isinstance(answer, Answer) and answer.state is not None:
-        lines.append(f"{quote_if_unprintable(answer.name or '')}: {answer.state.label}")
-    for number, reason in enumerate(answer.reasons):
-        lines.append(f"Also: {reason.text}" if number else reason.text)
-        if reason.remedy:
-            lines.append(f"    {reason.remedy}")
-    return "\n".join(lines)
+        return f"{quote_if_unprintable(answer.name or '')}: {answer.state.label}\n{reasons}"
+    return reasons

@@ -34,6 +34,7 @@ from django_backwave.management.manifest.parameters import (
     ParameterTypes,
     find_parameter_breaking_changes,
     parameter_types_of,
+    types_behind_missing_names,
 )
 from django_backwave.management.manifest.signature import (
     find_incompatibility,
@@ -44,7 +45,7 @@ from django_backwave.management.manifest.signature import (
 #: The version of the file format.
 FORMAT_VERSION = 1
 
-#: The fields that a manifest file may lack. They are omitted when empty, and release 0.2 never wrote them.
+#: The fields that a manifest file may lack. They are omitted when empty.
 _OPTIONAL_FIELDS = {"members", "sequence", "steps", "takes", "types"}
 
 _LIST_FIELDS = ("aliases", "accepts", "steps")
@@ -66,8 +67,8 @@ class ManifestEntry:
     types: DeclaredTypes = field(default_factory=dict)
     members: EnumMemberValues = field(default_factory=dict)
     steps: tuple[str, ...] = ()
-    takes: ParameterTypes | None = None  # None in a file from release 0.3, which didn't record this
-    sequence: str | None = None  # also None in a file from release 0.6, which didn't record this
+    takes: ParameterTypes | None = None  # None if the file doesn't record this
+    sequence: str | None = None  # also None if the file doesn't record this
 
     @property
     def schemas(self) -> tuple[str | None, ...]:
@@ -87,7 +88,7 @@ def dumps(manifest: Manifest, *, only_ascii: bool = False) -> str:
     """Return a manifest as deterministic JSON, with one line per value."""
     jobs = {name: _entry_to_json(entry) for name, entry in manifest.items()}
     content = {"jobs": jobs, "version": FORMAT_VERSION}
-    # Release 0.6 refuses an unknown field of a job, but ignores one at the top.
+    # The format has the sequences at the top, and not among each job's fields.
     if sequences := {name: each.pop("sequence") for name, each in jobs.items() if "sequence" in each}:
         content["sequences"] = sequences
     return json.dumps(content, indent=2, sort_keys=True, ensure_ascii=only_ascii) + "\n"
@@ -105,6 +106,16 @@ def loads(text: str) -> Manifest:
     if not isinstance(sequences, dict):
         raise ValueError('"sequences" must be an object of job names')
     return {name: _entry_from_json(name, values, sequences.get(name)) for name, values in jobs.items()}
+
+
+def with_unknown_types_from(committed: Manifest, code: Manifest) -> Manifest:
+    """Return the code's manifest, with the committed types where an annotation can't be evaluated."""
+    merged = dict(code)
+    for task in registry.tasks():
+        if (before := committed.get(task.job_name)) is not None and before.takes:
+            entry, kept = code[task.job_name], types_behind_missing_names(task, before.takes)
+            merged[task.job_name] = replace(entry, takes=(entry.takes or {}) | kept)
+    return merged
 
 
 def is_up_to_date(committed: Manifest, code: Manifest) -> bool:

@@ -105,9 +105,7 @@ class WorkerBuilder:
             using = self.retry_while_full(partial(require_worker_database, options["database"]))
             handlers_using = self.retry_while_full(partial(find_handler_database, using, name=name))
             served = self.retry_while_full(partial(resolve_queue_names, options["queues"], using))
-            excluded = self.retry_while_full(
-                partial(resolve_queue_names, options["excluded"], using, is_exclusion=True)
-            )
+            excluded = self.retry_while_full(partial(resolve_queue_names, options["excluded"], using))
         databases.refuse_wrong_database(using, handlers_using, options)
         for alias in {using, handlers_using}:
             connections[alias].close()  # no longer needed, as each worker thread opens its own connection

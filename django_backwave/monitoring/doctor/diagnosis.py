@@ -147,6 +147,8 @@ def _check_rules(
             why_hints.append(other.read(partial(why_command_hint, other_concerns, other.using)) or "")
     if named := found[:MAX_ITEMS_LISTED]:
         more = " backwave_status lists the others." if named != found else ""
+        if any(each.rule in ("given-up", "held") for each in named):
+            why_hints.append("In a shell, manage.py backwave_jobs can list, requeue, discard and cancel.")
         yield CheckResult(
             check=check,
             severity=Severity.ERROR if check in ERROR_SEVERITY_CHECKS else Severity.WARNING,

@@ -2,20 +2,20 @@
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
 
 from django.db import connections
-from django.db.models import Min, QuerySet
+from django.db.models import Case, Min, QuerySet, Value, When
 
 from django_backwave.base.durations import seconds_between
 from django_backwave.core.states import READY
 from django_backwave.models import Job
 from django_backwave.models.fields import InstantField
 from django_backwave.models.readable import Readable, read_unfiltered_first, require_readable
-from django_backwave.store.common.pending_jobs import ready_jobs
+from django_backwave.store.common.pending_jobs import ready_jobs, waiting_jobs
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import is_postgres
 from django_backwave.store.postgres.scan import scan
@@ -24,6 +24,12 @@ from django_backwave.store.reads.queues import MAX_COUNT, BoundedCount
 
 #: The maximum number of statements that ``sample_job_names`` runs.
 MAX_SAMPLE_STATEMENTS = 50
+
+#: The maximum number of jobs that one statement of ``count_small_queues`` reads.
+MAX_JOBS_PER_STATEMENT = 10_000
+
+#: Seconds within which a job is due "soon".
+SOON_SECONDS = 3600
 
 
 class Backlog(NamedTuple):
@@ -119,10 +125,44 @@ def count_ready_jobs(
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT {', '.join(count_sql(*each) for each in bounds.items())}",
-            {"queue": queue, "at": stored(at), "soon": stored(clock.add_seconds(at, 3600))},
+            {"queue": queue, "at": stored(at), "soon": stored(clock.add_seconds(at, SOON_SECONDS))},
         )
         found = zip(cursor.fetchone(), bounds.values(), strict=True)
     return Backlog(*(BoundedCount(value=min(number, most), more=number > most) for number, most in found))
+
+
+def count_small_queues(queues: Collection[str], at: datetime, *, most: int, using: str) -> dict[str, Backlog]:
+    """Count the jobs of many queues per statement, except for ``held``. No count is above ``most``.
+
+    The queue at which a statement reaches its bound is left out, so every large queue is.
+    """
+    ready_phase = Case(
+        When(due_at__lte=at, then=Value("due")),
+        When(due_at__lte=clock.add_seconds(at, SOON_SECONDS), then=Value("soon")),
+        default=Value("later"),
+    )
+    waiting_phase = Case(When(lane=None, then=Value("after")), When(lane__gt="", then=Value("limited")))
+    counts, size = {queue: Counter[str]() for queue in queues}, min(most, MAX_JOBS_PER_STATEMENT)
+    for jobs in (
+        ready_jobs(using).annotate(phase=ready_phase).order_by("queue", "priority", "due_at"),
+        waiting_jobs(using).annotate(phase=waiting_phase).order_by("queue", "lane"),
+    ):
+        rest: Any = jobs
+        while rows := _count_jobs_by_columns(rest, ["queue", "phase"], size):
+            for queue, phase, number in rows:
+                if queue in counts:
+                    counts[queue][phase] = number
+            if sum(number for *_, number in rows) < size:
+                break
+            last = rows[-1][0]
+            counts.pop(last, None)
+            rest = jobs.filter(queue__gt=last)
+    return {queue: _backlog_from_phases(phases) for queue, phases in counts.items()}
+
+
+def _backlog_from_phases(counts: Counter[str]) -> Backlog:
+    counts["later"] += counts["soon"]
+    return Backlog(**{phase: BoundedCount(value=number) for phase, number in counts.items() if phase})
 
 
 def sample_job_names(jobs: Readable[Job], size: int) -> Iterator[tuple[str, str]]:

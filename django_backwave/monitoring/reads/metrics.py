@@ -72,6 +72,9 @@ STATEMENT_TIMEOUT_SECONDS = 2.0
 #: The maximum number of rows that a query reads from the dead letters, or from the front of a queue.
 MAX_ROWS_READ = 1_000
 
+#: With more queues than this, the small ones are counted together, instead of with statements of their own.
+MAX_QUEUES_COUNTED_SINGLY = 100
+
 
 class ReadBounds(NamedTuple):
     """The maximum number of rows that each query reads. The defaults suit an admin page."""
@@ -105,6 +108,8 @@ class Metrics:
         self._schedules: list[Status] | None = None
         # By queue and seconds, the longest waits that were found behind backdated jobs.
         self.job_id_by_wait: dict[tuple[str, float], UUID] = {}
+        # The concerns of each rule that has run to its end, because a page needs them in several places.
+        self.concerns_by_rule: dict[str, list[Any]] = {}
         self.lacks_tables = False  # True for a secondary database without this package's tables
         self.failed = False
         self.timed_out = False
@@ -340,12 +345,12 @@ class Metrics:
             self.ready_queues, self.queues_with_lanes, self.at, using=self.using
         )
 
-    @property
+    @cached_property
     def released_routable_jobs(self) -> list[unroutable.ReleasedJob]:
         """The jobs that workers keep returning to the queue, except unroutable ones. They count as late."""
         return [each for each in self.oldest_released_jobs if not each.is_unroutable]
 
-    @property
+    @cached_property
     def queues_full_of_paused_jobs(self) -> list[str]:
         """The queues with so many paused jobs at their front that no unpaused job was found."""
         return [queue for queue, age in self._unpaused_due_ages.items() if age is None]
@@ -418,10 +423,24 @@ class Metrics:
         return found
 
     def backlog(self, queue: str) -> Backlog:
-        """Count a queue's waiting jobs."""
+        """Count a queue's waiting jobs, for a caller that asks about all queues."""
         if queue not in self._backlogs:
-            self._backlogs[queue] = self._count_backlog(queue, self._bounds.due)
+            small = self._small_backlogs.get(queue)
+            self._backlogs[queue] = (
+                self._with_held(queue, small) if small else self._count_backlog(queue, self._bounds.due)
+            )
         return self._backlogs[queue]
+
+    @cached_property
+    def _small_backlogs(self) -> dict[str, Backlog]:
+        queues, bounds = {*self.ready_queues, *self._waiting_queues}, self._bounds
+        if len(queues) <= MAX_QUEUES_COUNTED_SINGLY:
+            return {}
+        most = min(bounds.due, bounds.later, bounds.waiting)
+        return backlog.count_small_queues(queues, self.at, most=most, using=self.using)
+
+    def _with_held(self, queue: str, found: Backlog) -> Backlog:
+        return found._replace(held=self.behind_failed_parents.for_queue(queue)) if found.after else found
 
     def _count_backlog(self, queue: str, most_due: int) -> Backlog:
         found, bounds = Backlog(), self._bounds
@@ -435,11 +454,7 @@ class Metrics:
                 waiting_jobs(self.using).filter(WAITS_FOR_OTHER_JOBS, queue=queue), bounds.waiting
             )
             limited = count_up_to(self.jobs_waiting_in_lanes.filter(queue=queue), bounds.waiting)
-            found = found._replace(
-                limited=limited,
-                after=after,
-                held=self.behind_failed_parents.for_queue(queue) if after else BoundedCount(),
-            )
+            found = self._with_held(queue, found._replace(limited=limited, after=after))
         return found
 
     # Jobs that wait for other jobs.

@@ -41,7 +41,10 @@
       failures = fresh ? 0 : failures + 1;
       if (failures >= MOST_FAILURES) return stop();
       // All of the page is out of date then, but what was typed into a form must not be lost.
-      if (fresh && fresh.dataset.stage !== stage) return hasTyped ? stop() : location.reload();
+      // A page that shows a refused form counts as typed, and a reload would send that form again.
+      if (fresh && fresh.dataset.stage !== stage) {
+        return hasTyped || document.querySelector(".bw-job[data-refused]") ? stop() : location.reload();
+      }
       if (fresh?.querySelector(".bw-log-part") && !isSelecting()) show(fresh.querySelector(".bw-log-part"));
       if (fresh) every = fresh.dataset.every;
     }

@@ -14,5 +14,8 @@ DATABASES |= {
 }
 DATABASES["empty"] = DATABASES["default"] | {"NAME": ":memory:"}
 BACKWAVE |= {"SHARDS": [alias for alias in DATABASES if alias != "default"]}
-SILENCED_SYSTEM_CHECKS = ["django_backwave.E015"]  # which notices just that
+SILENCED_SYSTEM_CHECKS = [
+    "django_backwave.E015",  # which notices just that
+    "django_backwave.W036",  # only jobs are sharded
+]
 ROOT_URLCONF = "tests.integration.browser.sharded_urls"

@@ -54,6 +54,19 @@ def test_the_lists_fit_beside_their_filters(browser, shop):
     wait_for_job_to_finish(browser, shop, job)
 
 
+@pytest.mark.parametrize("page", ["pause", "schedule"])
+@pytest.mark.parametrize("width", [390, 800, 1024, 1280])
+def test_a_rows_buttons_are_in_view_without_scrolling_sideways(browser, shop, page, width):
+    open_in_admin(browser, shop, f"django_backwave/{page}/")
+
+    with browser.at_width(width):
+        edge = browser.one(".bw-scroll").rect
+        buttons = [each.rect for each in browser.all(".bw-scroll button")]
+
+    assert buttons
+    assert max(each["x"] + each["width"] for each in buttons) <= min(width, edge["x"] + edge["width"])
+
+
 def test_custom_pages_use_the_admins_breadcrumb_and_table_styles(browser, shop):
     looks = set()
     for page in ("job/", "job/matching/cancel/", "pause/"):

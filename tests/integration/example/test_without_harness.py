@@ -17,7 +17,7 @@ from django_backwave.testing import run_jobs
 
 call_command("migrate", verbosity=0)
 client = Client(headers={"host": "localhost"})
-client.post("/orders/", {"email": "ada@example.com", "item": "book", "quantity": 1})
+client.post("/orders/", {"email": "ada@example.com", "item": "book", "quantity": 1, "token": "1" * 32})
 run_jobs()
 print(client.get("/").content)
 """

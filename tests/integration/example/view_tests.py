@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
 from datetime import timedelta
 from functools import partial
+from threading import Barrier
 from typing import Any
 from unittest import mock
+from uuid import uuid4
 
 import pytest
+from django.db import connection
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
@@ -21,11 +26,11 @@ from django_backwave.testing import run_jobs
 
 pytestmark = pytest.mark.django_db
 
-FORM = {"email": "ada@example.com", "item": "lamp", "quantity": 2}
+FORM = {"email": "ada@example.com", "item": "lamp", "quantity": 2, "token": uuid4()}
 
 
 def place_order(client: Client, **more: str) -> Order:
-    answer = client.post(reverse("shop:place_order"), FORM | more)
+    answer = client.post(reverse("shop:place_order"), FORM | {"token": uuid4()} | more)
     order = Order.objects.latest("pk")
     assert answer.status_code == 302
     assert answer["Location"] == f"/#order-{order.pk}"
@@ -92,6 +97,80 @@ def test_a_declined_card_holds_the_parcel_until_an_operator_decides(client, oper
         run_jobs()
 
     assert [job.job_state for job in Job.objects.all()] == [end, end]
+
+
+@pytest.mark.parametrize("page", ["shop:place_order", "shop:place_large_order"])
+def test_a_form_that_is_sent_twice_places_one_order(client: Client, page: str) -> None:
+    first, second = (client.get("/").context["form"]["token"].value() for _ in range(2))
+
+    answers = [client.post(reverse(page), FORM | {"token": first}) for _ in range(2)]
+
+    assert {each["Location"] for each in answers} == {f"/#order-{Order.objects.get().pk}"}
+    assert Job.objects.count() == 1
+    assert "It was sent again" in shown_messages(client)[-1]
+    client.post(reverse(page), FORM | {"token": second})
+    assert Order.objects.count() == 2
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite runs one transaction at a time")
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("page", ["shop:place_order", "shop:place_large_order"])
+def test_two_requests_that_both_find_no_order_place_one(page: str) -> None:
+    both_found_none, save = Barrier(2, timeout=60), Order.save
+
+    def insert_together(order: Order, **options: Any) -> None:
+        if order.pk is None:
+            both_found_none.wait()
+        save(order, **options)
+
+    def click(_: int) -> str:
+        with closing(connection):
+            return str(Client().post(reverse(page), FORM)["Location"])
+
+    with mock.patch.object(Order, "save", insert_together), ThreadPoolExecutor(2) as pool:
+        locations = set(pool.map(click, range(2)))
+
+    assert locations == {f"/#order-{Order.objects.get().pk}"}
+    assert Job.objects.count() == 1
+
+
+def test_the_customer_is_told_after_a_payment_that_was_taken_by_hand(client: Client) -> None:
+    order = place_order(client, pack="1", item="chair", quantity="99")
+    run_jobs(raise_errors=False)
+
+    operations.discard([order.receipt_job], done=True)
+    with mock.patch("time.sleep"):
+        runs = run_jobs()
+
+    assert runs[-1].result.output == f"Order {order.pk} is on its way."
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_an_order_whose_payment_was_discarded_is_not_packed_again(client: Client, is_pruned: bool) -> None:
+    order = place_order(client, pack="1", item="chair", quantity="99")
+    run_jobs(raise_errors=False)
+    operations.discard([order.receipt_job], done=False)
+    run_jobs()
+    if is_pruned:
+        Job.objects.filter(pk=order.receipt_job).delete()
+
+    client.post(reverse("shop:pack", args=[order.pk]))
+
+    assert shown_messages(client)[-1] == f"Order {order.pk} has no receipt, and can't be packed."
+    assert "<button" not in newest_orders_page(client)
+    assert Job.objects.filter(name=pack_parcel.job_name).get().pk == Order.objects.get().parcel_job
+
+
+def test_an_order_with_a_receipt_is_packed_although_its_payment_job_was_cancelled(client: Client) -> None:
+    order = place_order(client)
+    Order.objects.update(receipt="R-0001")
+    operations.cancel([order.receipt_job])
+
+    client.post(reverse("shop:pack", args=[order.pk]))
+
+    assert shown_messages(client)[-1] == f"Order {order.pk} will be packed."
+    with mock.patch("time.sleep"):
+        assert [run.result.task.name for run in run_jobs()] == ["pack_parcel"]
 
 
 def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
@@ -215,6 +294,8 @@ def test_a_declined_card_ends_a_large_order(client: Client, large_order: Order) 
     Order.objects.update(amount=gateway.CARD_LIMIT + 1)
 
     assert (run_and_get_output(), payments_ledger_and_stock()) == ("The card was declined.", ([], [], 10))
+    page = client.get(reverse("shop:track", args=[large_order.pk])).text
+    assert ("The card was declined." in page, "Done" in page) == (True, False)
     assert not submit_decision(client, large_order, "approve")
 
 
@@ -289,12 +370,7 @@ def test_failure_after_enqueue_rolls_back_the_order_and_its_job(client: Client) 
 def test_failure_page_reports_leftover_rows_if_there_is_no_transaction(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class NoTransaction:
-        def __enter__(self) -> None: ...
-
-        def __exit__(self, *exc: object) -> None: ...
-
-    monkeypatch.setattr(views.transaction, "atomic", NoTransaction)
+    monkeypatch.setattr(views, "transaction", mock.Mock(atomic=nullcontext))
 
     answer = client.post(reverse("shop:place_order"), FORM | {"fail": "1"})
 
@@ -325,7 +401,7 @@ def test_an_order_is_packed_once_at_a_time(client: Client) -> None:
 
     assert Job.objects.filter(name=pack_parcel.job_name).count() == 1
     assert shown_messages(client)[-2:] == [
-        f"Order {order.pk} will be packed.",
+        f"Order {order.pk} will be packed once it is paid.",
         f"Order {order.pk} is being packed already.",
     ]
 

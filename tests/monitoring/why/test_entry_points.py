@@ -63,7 +63,7 @@ def test_the_command_prints_reasons_and_remedies():
     assert out.splitlines()[:4] == [
         "shop.send_receipt: ready",
         "It is due in 1 min.",
-        "    To start it immediately, use Run now.",
+        f"    To start it immediately, use Run now. In a shell: manage.py backwave_jobs run-now {job.pk}",
         r"Also: No live worker serves the queue 'a\x1b[2J'.",
     ]
     answer = json.loads(as_json)

@@ -124,5 +124,5 @@ def test_admin_filters_jobs_by_parent_and_child():
         set(),
     )
     assert (
-        "also reaches 1 job" in page_messages(ana.post(admin_url("job", "cancel", child.id), follow=True))[0]
+        "also cancels 1 job" in page_messages(ana.post(admin_url("job", "cancel", child.id), follow=True))[0]
     )

@@ -18,6 +18,7 @@ from django_backwave.monitoring.reads import why
 from django_backwave.monitoring.reads.waits import locks
 from django_backwave.store.database.locking import limit_lock_wait
 from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, staff_client
+from tests.admin.forms import form_data
 from tests.api import handlers
 from tests.monitoring.support import BEARER, OVERVIEW_URL, TOKEN, clear_caches, scrape_metrics
 from tests.monitoring.why.support import reason_codes, register_live_worker, why_reasons
@@ -32,6 +33,8 @@ from tests.support.factories import (
     ready_job,
     second_connection,
 )
+
+RESUME_REMEDY = "Resume the queue. In a shell: manage.py backwave_jobs resume --queue=default"
 
 pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
@@ -156,9 +159,9 @@ def test_doctor_advises_fixing_the_write_lock_before_other_remedies():
         results = run_all_checks(known=None, limits=CheckLimits(timeout=0.05, pause_age=0), using="default")
         return next(each.remedy for each in results if each.check == "pauses")
 
-    assert remedy() == "Resume the queue."
+    assert remedy() == RESUME_REMEDY
     with write_lock_held():
-        assert remedy() == "Fix open-transactions first. If this remains: Resume the queue."
+        assert remedy() == f"Fix open-transactions first. If this remains: {RESUME_REMEDY}"
 
 
 def test_doctor_does_not_report_a_failed_lock_probe_as_a_held_lock(monkeypatch):
@@ -171,7 +174,7 @@ def test_doctor_does_not_report_a_failed_lock_probe_as_a_held_lock(monkeypatch):
     results = run_all_checks(known=None, limits=CheckLimits(pause_age=0), using="default")
 
     assert results[0].text == "could not be made: disk I/O error."
-    assert [each.remedy for each in results if each.check == "pauses"] == ["Resume the queue."]
+    assert [each.remedy for each in results if each.check == "pauses"] == [RESUME_REMEDY]
 
 
 @pytest.mark.parametrize(
@@ -185,9 +188,10 @@ def test_admin_operation_returns_503_while_the_database_is_locked(page):
         staff_client("operator", *VIEW_PERMISSIONS, "cancel_job", "operate_job", "view_pause"),
     )
     address = admin_url(*(job.pk if each == "ID" else each for each in page))
+    form = form_data(operator.get(address))
 
     with write_lock_held(), limit_lock_wait(0.05, "default"):
-        response = operator.post(address, {"kind": "queue", "target": "default"})
+        response = operator.post(address, form | {"kind": "queue", "target": "default"})
 
     assert response.status_code == 503
     assert "Another transaction has kept a lock" in response.text

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Any
 from uuid import UUID
 
+from django.db.models import Q
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -14,15 +15,18 @@ from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import Table
 from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.actions.continuing_sequences import find_continuing_sequences
+from django_backwave.admin.jobs.actions.descendant_warnings import descendant_warning
 from django_backwave.admin.jobs.changelist import list_cells
 from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
 from django_backwave.conf import jobs_database
-from django_backwave.core.bounds import MAX_PARENTS, NOTE_LENGTH
+from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
 from django_backwave.features.steps.store.parts import first_part_latch_ids
 from django_backwave.models import Job
-from django_backwave.monitoring.reads.waits import latches
+from django_backwave.monitoring.reads import cascades
+from django_backwave.store.common.end_columns import DISCARDED
 from django_backwave.store.latches import add
+from django_backwave.store.operate.bulk import REQUEUEABLES
 
 #: The hidden form field that tells a list action that the user has confirmed.
 CONFIRMED_FIELD = "confirmed"
@@ -35,6 +39,25 @@ def needs_confirmation(operation: Operation, job: Job) -> bool:
     if operation is RUN_NOW:
         return job.state == WAITING and job.lane is None and not job.sequence
     return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
+
+
+def changeable_by(operation: Operation) -> Q:
+    """Return the condition that a list's discard, requeue or "Run again" applies to a job."""
+    if operation is DISCARD:
+        return Q(state__in=GIVEN_UP)
+    return REQUEUEABLES & ~DISCARDED if operation is REQUEUE else Q(state__in=TERMINAL, key__isnull=False)
+
+
+def describe_left_out(operation: Operation, count: int) -> str:
+    """Say why ``count`` selected jobs are not ``changeable_by`` the operation."""
+    if operation is DISCARD:
+        rule = _("Only dead-lettered and quarantined jobs can be discarded.")
+    elif operation is REQUEUE:
+        rule = _("The list requeues only dead letters, and cancelled jobs that were not discarded.")
+    else:
+        rule = _("Only finished jobs with a key can be run again. Requeue the others, or enqueue a copy.")
+    text = ngettext("%(count)d selected job is left out.", "%(count)d selected jobs are left out.", count)
+    return f"{text % {'count': count}} {rule}"
 
 
 def would_skip_parts(job: Job) -> bool:
@@ -64,7 +87,8 @@ def confirmation_page(
             "A dead-lettered or quarantined job is closed without running. It keeps its history, no longer "
             "counts as a dead letter, and Requeue all leaves it alone."
         )
-        warning, button = _cancelled_children_warning(job_ids), _("Discard")
+        children = cascades.count_cancelled_by_discard(job_ids, using=jobs_database())
+        warning, button = descendant_warning(operation, children), _("Discard")
         selected = model_admin.get_queryset(request).filter(pk__in=job_ids).values_list("sequence", "state")
         names = [name for name, state in selected if name and state in GIVEN_UP]
         sequences = find_continuing_sequences(request, model_admin, names)
@@ -74,7 +98,8 @@ def confirmation_page(
             "Dead-lettered, quarantined and cancelled jobs run again, unless another job of their key is "
             "unfinished."
         )
-        warning, button = "", _("Requeue")
+        children = cascades.count_restored_by_requeue(job_ids, using=jobs_database())
+        warning, button = descendant_warning(operation, children), _("Requeue")
     elif operation is RUN_NOW and not any(add.parents_of(pk, using=jobs_database()) for pk in job_ids):
         title = _("Run this job as soon as possible?")
         effect = _("The job becomes due now, but still waits for the older job of its key.")
@@ -90,11 +115,7 @@ def confirmation_page(
     else:
         title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)
         effect = _("The work of a finished job with a key is enqueued as a new generation.")
-        warning = _(
-            "Everything that it did is done again, also its finished steps: a customer who was charged is "
-            "charged once more."
-        )
-        button = _("Run again")
+        warning, button = repeated_work_warning(), _("Run again")
     return model_admin.render(
         request,
         "confirm",
@@ -112,19 +133,12 @@ def confirmation_page(
     )
 
 
-def _cancelled_children_warning(job_ids: Collection[UUID]) -> str:
-    count = latches.count_children_of_dead_letters(job_ids, limit=MAX_PARENTS, using=jobs_database())
-    if not count:
-        return ""
-    text = ngettext(
-        "This also cancels %(count)s job that comes next, and so on, unless you say below that the work was "
-        "done by hand.",
-        "This also cancels %(count)s jobs that come next, and so on, unless you say below that the work was "
-        "done by hand.",
-        count,
+def repeated_work_warning() -> str:
+    """Return the warning for each page that repeats a job's work as a new job."""
+    return _(
+        "Everything that it did is done again, also its finished steps: a customer who was charged is "
+        "charged once more."
     )
-    suffix = "+" if count == MAX_PARENTS else ""
-    return text % {"count": f"{count:,}{suffix}"}
 
 
 def job_table_rows(

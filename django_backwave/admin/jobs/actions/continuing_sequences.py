@@ -6,6 +6,8 @@ from urllib.parse import urlencode
 
 from django.http import HttpRequest
 
+from django_backwave.admin.common import display
+from django_backwave.admin.common.base import VIEW_PAYLOAD
 from django_backwave.admin.common.links import admin_url
 from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.operations import CANCEL
@@ -17,10 +19,10 @@ MAX_LISTED = 20
 
 
 class SequenceLinks(NamedTuple):
-    """A sequence, with the URLs that list and cancel its waiting jobs. The latter needs the permission."""
+    """A sequence, with the URLs that list and cancel its waiting jobs. Each needs its permission."""
 
     name: str
-    list_url: str
+    list_url: str | None
     cancel_url: str | None
 
 
@@ -36,6 +38,8 @@ def find_continuing_sequences(
 ) -> ContinuingSequences:
     """Return those of the dead letters' sequences that have waiting jobs."""
     found = sequences.names_with_waiting_jobs(names, using=jobs_database())
+    if found and not request.user.has_perm(VIEW_PAYLOAD):  # a sequence's name is made from arguments
+        return ContinuingSequences([SequenceLinks(display.hidden_placeholder(VIEW_PAYLOAD), None, None)], 0)
     site, may_cancel = model_admin.admin_site.name, model_admin.allows(request, CANCEL)
     listed = []
     for name in found[:MAX_LISTED]:

@@ -13,18 +13,19 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.admin.common.links import admin_url, link_or_text
-from django_backwave.admin.jobs.operations import REQUEUE, Operation, OperationResult, result_enum_of
+from django_backwave.admin.jobs.actions.descendant_warnings import descendant_warning
+from django_backwave.admin.jobs.operations import CANCEL, REQUEUE, Operation, OperationResult, result_enum_of
 from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
 from django_backwave.core.actions import CancelResult, DiscardResult, RequeueResult, RunAgain, RunAgainResult
-from django_backwave.core.bounds import MAX_PARENTS
-from django_backwave.monitoring.reads.waits import latches
+from django_backwave.models import Job
+from django_backwave.monitoring.reads import cascades
 
 JOB_GONE_MESSAGE = gettext_lazy("Nothing was changed: the job no longer exists.")
 
 
 def show_result_message(
-    request: HttpRequest, operation: Operation, outcome: OperationResult | None, *, site: str
+    request: HttpRequest, operation: Operation, job_id: UUID, outcome: OperationResult | None, *, site: str
 ) -> None:
     """Show the result for one job, with links into this admin site."""
     if outcome is None:
@@ -34,7 +35,15 @@ def show_result_message(
     level = messages.SUCCESS if result in operation.log_messages else messages.WARNING
     text = operation.result_messages[result]
     text = _format_run_again_message(text, outcome, site) if isinstance(outcome, RunAgain) else text
+    if result is CancelResult.CANCELLED and _has_been_started(job_id):
+        text = _("The job was cancelled and will not run again. What its earlier attempts did is not undone.")
     messages.add_message(request, level, text)
+
+
+def _has_been_started(job_id: UUID) -> bool:
+    # Read this after the cancel, because the job may have run since the request loaded it.
+    job = Job.objects.using(jobs_database()).only("attempt", "unstarted").filter(pk=job_id).first()
+    return job is not None and job.start_number > 0
 
 
 def _format_run_again_message(text: Any, outcome: RunAgain, site: str) -> str:
@@ -107,6 +116,11 @@ def _describe_result_count(result: Enum, count: int) -> str:
             "%(count)d left out because their keys have newer jobs",
             count,
         ),
+        RequeueResult.EXPIRED: ngettext(
+            "%(count)d left out because it has expired (requeue it on its own page)",
+            "%(count)d left out because they have expired (requeue each on its own page)",
+            count,
+        ),
         DiscardResult.DISCARDED: ngettext("%(count)d discarded", "%(count)d discarded", count),
         DiscardResult.NOT_DISCARDABLE: ngettext(
             "%(count)d neither dead-lettered nor quarantined",
@@ -146,11 +160,6 @@ def report_requeued_descendants(request: HttpRequest, outcomes: list[OperationRe
 
 def warn_that_children_are_cancelled(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
     """Show how many jobs wait for these jobs, if any do. Call this before the cancel."""
-    if count := latches.count_waiting_children(list(job_ids), limit=MAX_PARENTS, using=jobs_database()):
-        text = ngettext(
-            "The cancel also reaches %(count)s job that comes next, and so on. A requeue undoes that.",
-            "The cancel also reaches %(count)s jobs that come next, and so on. A requeue undoes that.",
-            count,
-        )
-        suffix = "+" if count == MAX_PARENTS else ""
-        messages.warning(request, text % {"count": f"{count:,}{suffix}"})
+    count = cascades.count_cancelled_by_cancel(job_ids, using=jobs_database())
+    if warning := descendant_warning(CANCEL, count):
+        messages.warning(request, warning + " " + _("A requeue undoes that."))

@@ -10,7 +10,6 @@ from heapq import nlargest
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
@@ -20,17 +19,15 @@ from django_backwave.admin.common import display
 from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import TEXT_COLUMN, Table
 from django_backwave.admin.jobs.access import BaseJobAdmin
+from django_backwave.admin.jobs.actions.confirm import changeable_by
 from django_backwave.admin.jobs.changelist import list_cells
 from django_backwave.admin.jobs.detail import key_panel
 from django_backwave.admin.jobs.operations import REQUEUE, RUN_AGAIN, Operation
 from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
-from django_backwave.core.states import TERMINAL
 from django_backwave.models import Job
 from django_backwave.monitoring.reads.ready_phases import phases_of
-from django_backwave.store.common.end_columns import DISCARDED
 from django_backwave.store.operate import outdated_generations
-from django_backwave.store.operate.bulk import REQUEUEABLES
 from django_backwave.store.reads import generations
 
 #: The maximum number of rows in the table.
@@ -43,8 +40,9 @@ def outdated_jobs_table_for_operation(
     """Return a table of the jobs that the operation would rerun although a newer job has the same key."""
     if operation not in (REQUEUE, RUN_AGAIN):
         return None
-    taken = REQUEUEABLES & ~DISCARDED if operation is REQUEUE else Q(state__in=TERMINAL)
-    jobs = model_admin.get_queryset(request).filter(taken, pk__in=job_ids, key__isnull=False)
+    jobs = model_admin.get_queryset(request).filter(
+        changeable_by(operation), pk__in=job_ids, key__isnull=False
+    )
     return outdated_jobs_table(request, model_admin, list(jobs.order_by().values_list("pk", flat=True)))
 
 

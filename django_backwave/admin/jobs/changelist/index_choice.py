@@ -71,7 +71,7 @@ def choose_pagination_plan(values: FilterValues) -> PaginationPlan:
         return PaginationPlan(index_ranges=(all_conditions,))
     if state is JobState.WAITING:
         # Only a list filtered by wait reason or lane may be cut off at MAX_WAITING_IDS. A search must be able
-        # to find any job, and the unfiltered list of waiting jobs is complete in earlier releases too.
+        # to find any job, and the unfiltered list must show every waiting job.
         may_truncate = bool(waits or lane) and not (unindexed or _since_until_conditions(values))
         return _pagination_plan_for_waiting_jobs(
             state_condition & queue & lane, all_conditions, may_truncate=may_truncate

@@ -20,6 +20,7 @@ from django_backwave.client import discovery
 from django_backwave.client.arguments.display import format_value
 from django_backwave.client.arguments.type_tags import TYPED, unescape_payload
 from django_backwave.core import celery
+from django_backwave.core.limiting.limits import limit_of
 from django_backwave.core.states import (
     CANCELLED,
     GIVEN_UP,
@@ -41,6 +42,7 @@ from django_backwave.monitoring.reads.ready_phases import phases_of
 from django_backwave.monitoring.reads.waits import latches
 from django_backwave.store.operate.pause import Pauses, read_pauses
 from django_backwave.store.reads.failures import last_errors, last_outcomes
+from django_backwave.why_messages import lane_without_tenant
 
 #: The maximum length of one argument value in the list.
 MAX_VALUE_LENGTH = 40
@@ -68,8 +70,8 @@ def load_row_details(
 ) -> dict[UUID, RowDetails]:
     """Load each job's arguments, last error and reason for waiting, for its row in a list.
 
-    Arguments and error messages are loaded only for jobs for which ``may_read`` returns true. A parent's name
-    is shown only if that parent is in ``visible``, the jobs that the user may see.
+    Arguments, error messages and the tenant of a lane are shown only if ``may_read`` returns true. A parent's
+    name is shown only if that parent is in ``visible``, the jobs that the user may see.
     """
     using = visible.db
     discarded_ids = discarded.discarded_ids([job.pk for job in jobs if job.state == CANCELLED], using=using)
@@ -97,7 +99,7 @@ def load_row_details(
             error=errors.get(job.pk, ""),
             message=_to_single_line(messages.get(job.pk, "")),
             waits_for=[
-                *_describe_parent_or_lane_wait(job, parents, site),
+                *_describe_parent_or_lane_wait(job, parents, site, secrets=job in readable),
                 *_describe_step_wait(in_steps.get(job.pk), secrets=job in readable),
                 *_describe_pauses(job, paused),
             ],
@@ -186,13 +188,15 @@ def _to_single_line(text: str) -> str:
 
 
 def _describe_parent_or_lane_wait(
-    job: Job, parents: dict[UUID, SafeString], site: str
+    job: Job, parents: dict[UUID, SafeString], site: str, *, secrets: bool
 ) -> Iterator[SafeString]:
     if job.pk in parents:
         yield parents[job.pk]
     elif job.state == WAITING and job.lane:
-        url = admin_url("job_changelist", site=site, query={"waits": "limited", "lane": job.lane})
-        yield format_html(_("in the lane {lane}"), lane=link_or_text(url, job.lane.removesuffix("/")))
+        shown = job.lane if secrets else lane_without_tenant(job.lane)
+        lane_filter = job.lane if shown == job.lane else limit_of(job.lane)
+        url = admin_url("job_changelist", site=site, query={"waits": "limited", "lane": lane_filter})
+        yield format_html(_("in the lane {lane}"), lane=link_or_text(url, shown.removesuffix("/")))
 
 
 def _sleep_or_snooze_label(outcome: str, wait: steps.Wait | None) -> str:

@@ -16,6 +16,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_backwave.admin.common import display
+from django_backwave.admin.common.base import VIEW_PAYLOAD
 from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.admin.jobs.detail.page import LabelledValues
 from django_backwave.base.durations import NO_VALUE, seconds_between
@@ -54,8 +55,13 @@ class KeyPanel:
     may_run_again: bool
 
 
-def build_key_panel(job: Job, *, now: datetime, may_run: bool, site: str, using: str) -> KeyPanel | None:
-    """Build the panel for a job's key, or return None if it has no key. ``site`` names the admin site."""
+def build_key_panel(
+    job: Job, *, now: datetime, secrets: bool, may_run: bool, site: str, using: str
+) -> KeyPanel | None:
+    """Build the panel for a job's key, or return None if it has no key. ``site`` names the admin site.
+
+    ``secrets`` says whether the user may see arguments, and so the key's text, which is made from them.
+    """
     if job.key is None:
         return None
     row = generations.key_row(job.queue, job.key, using=using)
@@ -63,9 +69,10 @@ def build_key_panel(job: Job, *, now: datetime, may_run: bool, site: str, using:
     unfinished = generations.newest_unfinished(job.queue, job.key, using=using)
     phases = phases_of([*listed, unfinished] if unfinished else listed, using=using, now=now)
     newer = row.job_id if row and row.job_id != job.pk else None
-    list_url = generations_url(job.queue, job.key, site)
+    list_url = generations_url(job.queue, job.key, site) if secrets else ""
+    key = format_html("<code>{}</code>", job.key) if secrets else display.hidden_placeholder(VIEW_PAYLOAD)
     is_only_job = job.generation == 1 and newer is None and len(listed) <= 1
-    facts: LabelledValues = [(_("Key"), link_or_text(list_url, format_html("<code>{}</code>", job.key)))]
+    facts: LabelledValues = [(_("Key"), link_or_text(list_url, key))]
     if not is_only_job:
         facts.append((_("Generation"), job.generation))
     facts += [

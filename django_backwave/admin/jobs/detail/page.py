@@ -1,6 +1,6 @@
 """Collects what the admin's detail page shows about a job."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
@@ -10,6 +10,7 @@ from uuid import UUID
 from django.db.models import Q
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from django_backwave.admin.common import display
 from django_backwave.admin.common.base import VIEW_PAYLOAD
@@ -18,6 +19,7 @@ from django_backwave.admin.jobs.detail import attempts
 from django_backwave.base.durations import format_duration, seconds_between
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
+from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import (
     GIVEN_UP,
@@ -26,6 +28,7 @@ from django_backwave.core.states import (
     UNFINISHED,
     JobState,
 )
+from django_backwave.features.steps import reads as steps
 from django_backwave.models import Job, Worker
 from django_backwave.models.action import Action
 from django_backwave.monitoring.reads.ready_phases import phases_of
@@ -33,7 +36,7 @@ from django_backwave.monitoring.reads.why import explain_job
 from django_backwave.reasons import Reason
 from django_backwave.store.common import job_tenants
 from django_backwave.store.reads import lookups
-from django_backwave.why_messages import build_reason
+from django_backwave.why_messages import build_reason, lane_without_tenant, without_names_from_arguments
 
 LabelledValues = list[tuple[str, Any]]
 
@@ -45,6 +48,8 @@ class JobPage:
     state: SafeString
     reasons: list[Reason]
     waits_for_parts: bool
+    awaited_events: Sequence[str]
+    pause_ids: list[str]
     may_run_now: bool
     may_discard_head: bool
     may_requeue_parent: bool
@@ -71,10 +76,12 @@ def build_job_page(
     """Read a job's related rows, and build the contents of its detail page.
 
     ``secrets`` says whether the user may see payloads. If not, the job's arguments, headers, tags, output,
-    cause, error messages, tracebacks and logs are not even read from the database.
+    cause, error messages, tracebacks and logs are not even read from the database. Its sequence and the
+    tenant of its lane are hidden too, because they are made from the arguments.
     """
     state = display.state_of(job)
-    reasons = redact_reasons(explain_job(job.pk, using=using, now=now).reasons, may_operate=may["operate"])
+    found = explain_job(job.pk, using=using, now=now).reasons
+    reasons = redact_reasons(found, may_operate=may["operate"], secrets=secrets)
     reasons = [_redact_reason_about_hidden_job(each, visible, using) for each in reasons]
     is_discarded = reasons[0].code == "discarded"
     waits_for_jobs = state is JobState.WAITING and job.lane is None
@@ -85,6 +92,10 @@ def build_job_page(
         state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job, phase),
         reasons=reasons,
         waits_for_parts=any(each.code == "parts" for each in reasons),
+        awaited_events=_awaited_events(job, using)
+        if any(each.code == "receiving" for each in reasons)
+        else (),
+        pause_ids=_pause_ids(job, using) if any(each.operation == "resume" for each in reasons) else [],
         may_run_now=may["operate"] and state in PENDING and can_start_sooner,
         may_discard_head=may["discard"] and bool(job.sequence),
         may_requeue_parent=may["requeue"],
@@ -96,8 +107,8 @@ def build_job_page(
         facts=[
             *_tenant_rows(job, using),
             *_summary_rows(job, now),
-            *_lane_rows(job, site if may["view_limit"] else None),
-            *_sequence_rows(job, site),
+            *_lane_rows(job, site if may["view_limit"] else None, secrets=secrets),
+            *_sequence_rows(job, site, secrets=secrets),
         ],
         lease=_lease_rows(job, now, using) if state is JobState.RUNNING else [],
         arguments=display.render_call(job.name, job.payload, is_celery=job.schema == celery.SCHEMA)
@@ -113,22 +124,45 @@ def build_job_page(
     )
 
 
+def _awaited_events(job: Job, using: str) -> Sequence[str]:
+    wait = steps.current_waits([job.pk], using=using).get(job.pk)
+    return wait.events if wait else ()
+
+
+def _pause_ids(job: Job, using: str) -> list[str]:
+    return [str(pause.pk) for pause in lookups.pauses_of(job.queue, using=using)]
+
+
+def _has_ended_with_an_attempt(job: Any) -> bool:
+    """Whether the time from a finished job's start to its end is a run time.
+
+    A job that was cancelled or quarantined may have waited since its last attempt, as for a retry.
+    """
+    return bool(job.started_at) and job.state in (JobState.SUCCEEDED, JobState.DEAD_LETTERED)
+
+
 def describe_run_time(job: Any, now: datetime, *, is_discarded: bool = False) -> str:
     """Return the handler's run time so far, or the job's age if it is waiting or was discarded."""
     if (display.state_of(job) is not JobState.RUNNING and not job.finished_at) or is_discarded:
         return _("%(duration)s old") % {"duration": format_duration(seconds_between(job.enqueued_at, now))}
+    if job.finished_at and not _has_ended_with_an_attempt(job):
+        count = 0 if job.attempt == LAST_ATTEMPT else job.start_number  # ``resolve()``'s rows never ran
+        text = ngettext("after %(count)d attempt", "after %(count)d attempts", count)
+        return text % {"count": count} if count else _("did not start")
     if not job.started_at:
-        return _("did not start") if job.finished_at else _("starting")
+        return _("starting")
     text = _("ran %(duration)s") if job.finished_at else _("running %(duration)s")
     return text % {"duration": format_duration(seconds_between(job.started_at, job.finished_at or now))}
 
 
-def redact_reasons(found: Iterable[Reason], *, may_operate: bool) -> list[Reason]:
+def redact_reasons(found: Iterable[Reason], *, may_operate: bool, secrets: bool) -> list[Reason]:
     """Remove details from the explanations of ``why()`` that this user may not see.
 
-    Only operators may see which database connection holds the lock on a job.
+    Only operators may see which database connection holds the lock on a job. Without ``secrets``, the names
+    that are made from arguments are hidden.
     """
-    return [build_reason("locked") if each.code == "locked" and not may_operate else each for each in found]
+    shown = found if secrets else map(without_names_from_arguments, found)
+    return [build_reason("locked") if each.code == "locked" and not may_operate else each for each in shown]
 
 
 def _redact_reason_about_hidden_job(original: Reason, visible: Q, using: str) -> Reason:
@@ -166,7 +200,7 @@ def _summary_rows(job: Job, now: datetime) -> LabelledValues:
     facts += [
         (label, display.timestamp_with_relative_time(at, now)) for label, at in moments if at is not None
     ]
-    if job.started_at and job.finished_at:
+    if job.finished_at and _has_ended_with_an_attempt(job):
         facts.append((_("Ran for"), format_duration(seconds_between(job.started_at, job.finished_at))))
     if job.schema is not None:
         facts.append((_("Schema"), job.schema))
@@ -180,9 +214,11 @@ def _summary_rows(job: Job, now: datetime) -> LabelledValues:
     return facts
 
 
-def _lane_rows(job: Job, site: str | None) -> LabelledValues:
+def _lane_rows(job: Job, site: str | None, *, secrets: bool) -> LabelledValues:
     if not job.lane:
         return []
+    if not secrets and (shown := lane_without_tenant(job.lane)) != job.lane:
+        return [(_("Lane"), shown)]
     return [
         (
             _("Lane"),
@@ -193,9 +229,11 @@ def _lane_rows(job: Job, site: str | None) -> LabelledValues:
     ]
 
 
-def _sequence_rows(job: Job, site: str) -> LabelledValues:
+def _sequence_rows(job: Job, site: str, *, secrets: bool) -> LabelledValues:
     if not job.sequence:
         return []
+    if not secrets:
+        return [(_("Sequence"), display.hidden_placeholder(VIEW_PAYLOAD))]
     url = f"{admin_url('job_changelist', site=site)}?{urlencode({'sequence': job.sequence})}"
     return [(_("Sequence"), link_or_text(url, job.sequence))]
 

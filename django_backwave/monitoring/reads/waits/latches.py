@@ -13,14 +13,12 @@ from django_backwave.base.durations import seconds_between
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.latches import (
     BLOCKING,
-    HOLD,
     IfFailed,
     ParentsOrChildren,
     if_failed_values_affected_by,
 )
 from django_backwave.core.states import (
     CANCELLED,
-    GIVEN_UP,
     REQUEUEABLE,
     UNFINISHED,
     WAITING,
@@ -35,7 +33,7 @@ from django_backwave.monitoring.reads.waits import backdated, sequences
 from django_backwave.reasons import Reason
 from django_backwave.store.latches import queries
 from django_backwave.store.operate import outdated_generations
-from django_backwave.store.reads import relatives
+from django_backwave.store.reads import chains, relatives
 from django_backwave.why_messages import build_parent_reason, build_reason
 
 #: The maximum number of ancestor levels that are searched for the job that holds up a chain.
@@ -51,29 +49,6 @@ def jobs_behind_failed_parents(*, using: str) -> QuerySet[Job]:
         queries.WAITS_FOR_OTHER_JOBS,
         children | Q(pk__in=sequences.entries_behind_dead_letters(using=using).values("job_id")),
     )
-
-
-def count_waiting_children(job_ids: list[UUID], *, limit: int, using: str) -> int:
-    """Count the waiting children that would also be cancelled if these jobs were cancelled."""
-    return _count_children(job_ids, UNFINISHED, (IfFailed.WAIT, IfFailed.CANCEL), limit, using)
-
-
-def count_children_of_dead_letters(job_ids: Collection[UUID], *, limit: int, using: str) -> int:
-    """Count the waiting children that would be cancelled if these dead letters were discarded."""
-    return _count_children(job_ids, GIVEN_UP, (IfFailed.WAIT, HOLD), limit, using)
-
-
-def _count_children(
-    job_ids: Collection[UUID],
-    parent_states: Collection[int],
-    if_failed: Collection[str],
-    limit: int,
-    using: str,
-) -> int:
-    parents = [pk for pk, state in queries.states_by_id(job_ids, using).items() if state in parent_states]
-    latches = queries.shut_latches(using).filter(parent_id__in=parents, if_failed__in=if_failed)
-    waiting = latches.alias(state=queries.related_job_column("child_id")).filter(state=JobState.WAITING.value)
-    return len(set(waiting.values_list("child_id", flat=True)[:limit]))
 
 
 class BlockingParent(NamedTuple):
@@ -164,18 +139,13 @@ def _parent_wait_reason(
 
 def _failed_ancestor_reasons(job_ids: set[UUID], using: str) -> list[Reason]:
     """Return a reason that names the nearest failed or deleted ancestor of these waiting jobs, if any."""
-    shut, seen = (
-        queries.shut_latches(using).annotate(state=queries.related_job_column("parent_id")),
-        set(job_ids),
-    )
-    for _ in range(MAX_ANCESTOR_LEVELS):
-        latches = [
-            latch
-            for batch in batched(job_ids, queries.BATCH_SIZE)
-            for latch in shut.filter(child_id__in=batch).values_list(
-                "parent_id", "child_id", "if_failed", "fresh", "state"
-            )
-        ]
+    seen, latches_by_child = set(job_ids), dict[UUID, list[Any]]()
+    for level in range(MAX_ANCESTOR_LEVELS):
+        unread = {job_id for job_id in job_ids if job_id not in latches_by_child}
+        if unread and level >= chains.LEVELS_BEFORE_LOOKING_AHEAD:
+            unread |= _ancestors_to_read_ahead(unread, latches_by_child, using)
+        latches_by_child |= _read_shut_latches(unread, using)
+        latches = [latch for job_id in job_ids for latch in latches_by_child[job_id]]
         lost = {(parent, child) for parent, child, _, fresh, state in latches if state is None and not fresh}
         if lost:
             parent, child = min(lost)
@@ -196,6 +166,26 @@ def _failed_ancestor_reasons(job_ids: set[UUID], using: str) -> list[Reason]:
         if not job_ids:
             break
     return []
+
+
+def _ancestors_to_read_ahead(
+    job_ids: set[UUID], latches_by_child: dict[UUID, list[Any]], using: str
+) -> set[UUID]:
+    """Return the unread jobs in chains above these jobs, and beside the chains that were read before."""
+    chain = chains.follow_chains(queries.shut_latches(using), job_ids, ParentsOrChildren.PARENTS)
+    beside = (each for latches in latches_by_child.values() for each in latches)
+    return {parent for parent, *_ in (*chain, *beside) if parent not in latches_by_child}
+
+
+def _read_shut_latches(child_ids: Collection[UUID], using: str) -> dict[UUID, list[Any]]:
+    """Return each job's shut latches, as (parent, child, if_failed, fresh, the parent's state)."""
+    found: dict[UUID, list[Any]] = {child: [] for child in child_ids}
+    for batch in batched(child_ids, queries.BATCH_SIZE):
+        shut = queries.shut_latches(using).filter(child_id__in=batch)
+        state = queries.related_job_column("parent_id")
+        for parent, child, *rest in shut.values_list("parent_id", "child_id", "if_failed", "fresh", state):
+            found[child].append((parent, child, *rest))
+    return found
 
 
 def why_cancelled(job: Job, *, using: str) -> Reason | None:

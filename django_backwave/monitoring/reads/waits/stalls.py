@@ -143,7 +143,8 @@ class StallDetector:
         This reveals a queue that keeps a worker busy with jobs too short to show up among the running jobs.
         """
         due = ready_jobs(self._using).filter(queue=queue, due_at__lte=self._at)
-        if any(due.filter(priority=each).exists() for each in ready_priorities(queue, self._using)):
+        priorities = ready_priorities(queue, self._using, skip_unreadable=True)
+        if any(due.filter(priority=each).exists() for each in priorities):
             return True
         return waiting_jobs(self._using).filter(queue=queue, lane__gt="").exists()
 

@@ -174,7 +174,7 @@ def _query_released_jobs(
             WHERE first_due_at IS NOT NULL OR unroutable_since IS NOT NULL"""
         for each in ranges
     )
-    # Fall back to ``unroutable_since``, because workers of release 0.3 don't write ``first_due_at``.
+    # Fall back to ``unroutable_since``, because a stored job may have it without ``first_due_at``.
     since = ", ".join(
         safe_timestamp_sql(each, connection.vendor) for each in ("first_due_at", "unroutable_since")
     )

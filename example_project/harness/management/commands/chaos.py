@@ -37,21 +37,40 @@ class Command(BaseCommand):
             "--hits", type=int, default=REQUIRED_HITS, help="How many kills must hit a handler."
         )
         parser.add_argument("--seed", type=int, default=1, help="The seed of the random generator.")
+        parser.add_argument(
+            "--serializable",
+            action="store_true",
+            help="Run only the atomic job, at SERIALIZABLE. Needs PostgreSQL.",
+        )
 
-    def handle(self, *, orders: int, hits: int, seed: int, **_: Any) -> None:
+    def handle(self, *, orders: int, hits: int, seed: int, serializable: bool, **_: Any) -> None:
         if not HAS_SIGNALS:
             raise CommandError("The chaos run freezes workers, so it needs Linux or macOS. Try the demo.")
+        if serializable and connection.vendor != "postgresql":
+            raise CommandError(
+                "--serializable needs PostgreSQL. Set DATABASE_URL to postgres://user@host/name."
+            )
         print(f"{WORKER_COUNT} workers on {connection.display_name}, seed {seed}.\n")
         print("".join(f"{name:>{width}}" for name, width in COLUMNS.items()), flush=True)
         try:
             with isolated_environment() as folder:
-                for task in (take_once, take_twice):
+                if serializable:
+                    make_workers_serializable()
+                for task in (take_once,) if serializable else (take_once, take_twice):
                     result = ChaosRun(task, folder, orders=orders, hits=hits, seed=seed).run()
                     print_result(result, atomic=task.atomic)
                     result.check(atomic=task.atomic, hits=hits)
         except DemoFailed as error:
             raise CommandError(f"The chaos run failed: {error}") from error
-        print("\nThe atomic job's ledger equals the orders exactly; the other's has duplicates.")
+        others = "" if serializable else "; the other's has duplicates"
+        print(f"\nThe atomic job's ledger equals the orders exactly{others}.")
+
+
+def make_workers_serializable() -> None:
+    """Change the default level of the run's own database, for the sessions that begin from now on."""
+    name = connection.ops.quote_name(connection.settings_dict["NAME"])
+    with connection.cursor() as cursor:
+        cursor.execute(f"ALTER DATABASE {name} SET default_transaction_isolation = serializable")
 
 
 def print_result(result: ChaosResult, *, atomic: bool) -> None:

@@ -13,7 +13,7 @@ import time
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django.core.management.base import CommandError, CommandParser
 from django.db import connection
@@ -119,7 +119,7 @@ class Demo:
             1, f"{ORDER_COUNT} orders come in, one of which fails after its job was enqueued (G1)"
         )
         for n in range(1, ORDER_COUNT + 1):
-            form = {"email": customer_email(n), "item": ITEMS[n % 3], "quantity": 1 + n % 4}
+            form = {"email": customer_email(n), "item": ITEMS[n % 3], "quantity": 1 + n % 4, "token": uuid4()}
             failing = {"fail": "1"} if n == ROLLED_BACK_ORDER else {}
             response = self.browser.post(reverse("shop:place_order"), form | failing)
             expected = 409 if failing else 302

@@ -1,0 +1,1 @@
+"""The parts of ``manage.py backwave_jobs``: its options, what it reads, and what it changes."""

@@ -1,0 +1,115 @@
+"""The actions that change jobs, and ``pause`` and ``resume``."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+from django_backwave import operations
+from django_backwave.client import placement
+from django_backwave.management.jobs.report import Report
+from django_backwave.monitoring.reads import cascades
+from django_backwave.operations import counted
+from django_backwave.why_messages import quote_if_unprintable
+
+#: The results that mean that something was changed.
+_CHANGED = {
+    operations.CancelResult.CANCELLED,
+    operations.CancelResult.ASKED_TO_STOP,
+    operations.RequeueResult.REQUEUED,
+    operations.DiscardResult.DISCARDED,
+    operations.RescheduleResult.RESCHEDULED,
+    operations.PauseResult.PAUSED,
+    operations.ResumeResult.RESUMED,
+}
+
+_OPERATIONS: dict[str, Callable[..., Any]] = {
+    "cancel": operations.cancel,
+    "requeue": operations.requeue,
+    "discard": operations.discard,
+    "run_now": operations.run_now,
+    "pause": operations.pause,
+    "resume": operations.resume,
+}
+
+_PARTICIPLES = {
+    "cancel": "cancelled",
+    "requeue": "requeued",
+    "discard": "discarded",
+    "run_now": "made due now",
+}
+
+
+def change_named(verb: counted.Verb, job_ids: list[UUID], *, using: str | None, **how: Any) -> Report:
+    """Change the jobs with these ids, and report each one's result."""
+    cancelled = _count_cancelled_descendants(verb, job_ids, is_done=bool(how.get("done")), using=using)
+    results = _OPERATIONS[verb](job_ids, using=using, **how)
+    data = _summarize(job_ids, results, absent="not found")
+    unchanged = {job_id for job_id in job_ids if results.get(job_id) not in _CHANGED}
+    lines = [
+        f"{job_id}: {result}{', so nothing was changed' if UUID(job_id) in unchanged else ''}"
+        for job_id, result in data["results"].items()
+    ]
+    if cancelled.number:
+        lines.append(_describe_descendants(cancelled, "cancelled"))
+    return Report("\n".join(lines), data | {"cancelled_descendants": cancelled._asdict()}, not unchanged)
+
+
+def _count_cancelled_descendants(
+    verb: counted.Verb, job_ids: list[UUID], *, is_done: bool, using: str | None
+) -> cascades.DescendantCount:
+    """Count the jobs that a sweep will cancel after this change. Unlike a requeue's, they get no results."""
+    if is_done or verb not in ("cancel", "discard"):
+        return cascades.DescendantCount(0)
+    count = cascades.count_cancelled_by_cancel if verb == "cancel" else cascades.count_cancelled_by_discard
+    ids_by_database = {using: job_ids} if using else placement.group_by_database(job_ids)
+    counts = [count(ids, using=alias) for alias, ids in ids_by_database.items()]
+    return cascades.DescendantCount(sum(each.number for each in counts), all(each.exact for each in counts))
+
+
+def change_matching(
+    verb: counted.Verb, filters: dict[str, Any], *, confirm: Callable[[str], None], using: str, **how: Any
+) -> Report:
+    """Count the jobs that match, pass a description of the change to ``confirm``, and change those jobs."""
+    found = counted.count_matching(verb, using=using, **filters)
+    if found.job_ids:
+        confirm(_describe_change(found, is_done=bool(how.get("done"))))
+    data = _summarize(found.job_ids, {**found.left_out, **found.change(**how)}, absent="no longer matching")
+    lines = [] if found.job_ids else [f"No job that matches can be {_PARTICIPLES[verb]}."]
+    lines += (f"{result}: {count:,}" for result, count in data["counts"].items())
+    return Report("\n".join(lines), data)
+
+
+def pause_or_resume(verb: str, target: dict[str, str], *, actor: str, using: str) -> Report:
+    """Pause or resume a queue or a job name. ``target`` has the key "queue" or "name"."""
+    result = _OPERATIONS[verb](**target, actor=actor, using=using)
+    [(kind, name)] = target.items()
+    text = f"{'Queue' if kind == 'queue' else 'Job name'} {quote_if_unprintable(name)}: {result.value}"
+    return Report(text, {**target, "result": result.value}, result in _CHANGED)
+
+
+def _describe_change(found: counted.CountedJobs, *, is_done: bool) -> str:
+    verb = found.selection.verb
+    sentences = [f"{_count_jobs(len(found.job_ids))} will be {_PARTICIPLES[verb]}."]
+    if is_done:
+        sentences.append("Their children will run, and get no output from them.")
+    elif verb == "run_now":
+        sentences.append("They will no longer wait for their parents.")
+    elif (descendants := found.count_descendants()).number:
+        sentences.append(_describe_descendants(descendants, "requeued" if verb == "requeue" else "cancelled"))
+    return " ".join(sentences)
+
+
+def _describe_descendants(count: cascades.DescendantCount, fate: str) -> str:
+    return f"{'' if count.exact else 'At least '}{_count_jobs(count.number)} after them will be {fate} too."
+
+
+def _count_jobs(number: int) -> str:
+    return f"{number:,} job{'' if number == 1 else 's'}"
+
+
+def _summarize(job_ids: list[UUID], results: Mapping[UUID, Enum], *, absent: str) -> dict[str, Any]:
+    """Return each job's result, and the counts by result. ``absent`` stands for a job that has none."""
+    by_id = dict.fromkeys(map(str, job_ids), absent) | {str(pk): each.value for pk, each in results.items()}
+    return {"counts": dict(Counter(by_id.values())), "results": by_id}
