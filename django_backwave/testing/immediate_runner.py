@@ -1,11 +1,15 @@
 """A test runner for ``manage.py test`` that turns the immediate mode on for the whole suite."""
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
 from django.test.runner import DiscoverRunner, ParallelTestSuite
+from django.test.utils import iter_test_cases  # type: ignore[attr-defined]
 
 from django_backwave.testing.immediate import immediate_by_default
+from django_backwave.testing.immediate_classes import failing_for_job_errors
 
 
 class ImmediateJobsRunner(DiscoverRunner):
@@ -25,7 +29,7 @@ class ImmediateJobsRunner(DiscoverRunner):
             # A spawned process inherits no patches, but gets this attribute with each class of tests.
             suite.runner_class = partial(_SubsuiteRunner, suite.runner_class, self.raise_job_errors)  # type: ignore[assignment]
             return super().run_suite(suite, **kwargs)
-        with immediate_by_default(raise_errors=self.raise_job_errors):
+        with _immediate_mode_for(suite, self.raise_job_errors):
             return super().run_suite(suite, **kwargs)
 
 
@@ -36,5 +40,13 @@ class _SubsuiteRunner:
         self._runner, self._raise_errors = runner_class(**options), raise_errors
 
     def run(self, subsuite: Any) -> Any:
-        with immediate_by_default(raise_errors=self._raise_errors):
+        with _immediate_mode_for(subsuite, self._raise_errors):
             return self._runner.run(subsuite)
+
+
+@contextmanager
+def _immediate_mode_for(suite: Any, raise_errors: bool) -> Iterator[None]:
+    with immediate_by_default(raise_errors=raise_errors), ExitStack() as stack:
+        for test_class in {type(test) for test in iter_test_cases(suite)}:
+            stack.enter_context(failing_for_job_errors(test_class))
+        yield

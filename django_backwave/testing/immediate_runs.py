@@ -1,4 +1,4 @@
-"""Decides when the immediate mode runs jobs, and runs them with the loop of ``run_jobs()``.
+"""Decides when the immediate mode runs jobs, and runs them with the loop of ``immediate_loop.py``.
 
 A *change* is a call that may make a job due, such as an enqueue or a requeue. Each thread collects its
 changes, and runs the due jobs once it has left all wrapped calls and has no transaction open.
@@ -7,7 +7,7 @@ changes, and runs the due jobs once it has left all wrapped calls and has no tra
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import wraps
@@ -22,11 +22,11 @@ from django_backwave.client.results import JobResult
 from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import SchemaMismatch
 from django_backwave.models import Job
-from django_backwave.operations import Matched
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.database.open_transactions import caller_has_transaction
-from django_backwave.testing import running
-from django_backwave.testing.inline_worker import RunJobsLoop
+from django_backwave.testing import immediate_delays, running
+from django_backwave.testing.immediate_errors import JobErrors
+from django_backwave.testing.immediate_loop import ImmediateLoop
 from django_backwave.testing.runs import Run
 
 
@@ -37,6 +37,7 @@ class Mode:
     enabled: bool
     raise_errors: bool
     runs: list[Run] | None
+    errors: JobErrors = field(default_factory=JobErrors)
 
 
 #: The modes that have begun and not ended. The last one decides.
@@ -47,13 +48,11 @@ active_modes: list[Mode] = []
 class _Changes:
     """The changes for which no jobs have run yet."""
 
-    job_count: int = 0
     results: list[JobResult] = field(default_factory=list)
 
     def add(self, returned: object) -> None:
         """Add a change, given what its function has returned."""
-        items = returned if isinstance(returned, Sequence | Mapping) else [returned]
-        self.job_count += sum(returned.counts.values()) if isinstance(returned, Matched) else len(items)
+        items = returned if isinstance(returned, Sequence) else [returned]
         self.results += (each for each in items if isinstance(each, JobResult))
 
 
@@ -68,7 +67,9 @@ _run_requested = threading.Event()
 
 
 def wrap(function: Callable[..., Any], *, is_change: bool) -> Callable[..., Any]:
-    """Wrap a function, so that jobs run after it and never inside it, where it could catch their errors."""
+    """Wrap a function, so that jobs run after it and never inside it."""
+    if is_change:
+        function = noting_delays(function)
 
     @wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -87,6 +88,27 @@ def wrap(function: Callable[..., Any], *, is_change: bool) -> Callable[..., Any]
                 _run_if_committed(_state.changes)
 
     return wrapper
+
+
+def noting_delays(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function that may delay jobs, so that the real time never makes these due."""
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        returned = function(*args, **kwargs)
+        if asyncio._get_running_loop() is None:
+            _note_delays()
+        return returned
+
+    return wrapper
+
+
+def _note_delays() -> None:
+    with _hidden_from_query_counts():
+        for alias in _databases_with_jobs():
+            if connections[alias].connection is not None and not connections[alias].needs_rollback:
+                with suppress(DatabaseOperationForbidden):
+                    immediate_delays.note_delays(alias)
 
 
 def forget_pending_changes() -> None:
@@ -113,7 +135,7 @@ def _run_if_committed(changes: _Changes) -> None:
         return
     with _hidden_from_query_counts():
         try:
-            _run_unless_another_thread_does(mode, changes.job_count)
+            _run_unless_another_thread_does(mode)
         finally:
             for result in changes.results:
                 # The job may have been rolled back, or belong to a key's earlier enqueue with another schema.
@@ -121,34 +143,25 @@ def _run_if_committed(changes: _Changes) -> None:
                     result.refresh()
 
 
-def _run_unless_another_thread_does(mode: Mode, job_count: int) -> None:
+def _run_unless_another_thread_does(mode: Mode) -> None:
     # Don't wait for the other thread, because its handler may be waiting for this one.
     _run_requested.set()
     while _run_requested.is_set() and running.running_thread is None and _run_lock.acquire(blocking=False):
         try:
             _run_requested.clear()
             aliases = _databases_with_jobs()
-            _run_due_jobs(mode, list(filter(_test_may_use, aliases)), job_count)
+            _run_due_jobs(mode, list(filter(_test_may_use, aliases)))
             if _databases_with_jobs() != aliases:  # a handler has connected to a database with an outbox
                 _run_requested.set()
         finally:
             _run_lock.release()
 
 
-def _run_due_jobs(mode: Mode, aliases: list[str], job_count: int) -> None:
+def _run_due_jobs(mode: Mode, aliases: list[str]) -> None:
     if not aliases:
         return
     with running.job_environment(None, aliases[0]):
-        # The limit of attempts is meant for jobs that enqueue each other forever, and not for a large batch.
-        loop = RunJobsLoop(
-            None,
-            None,
-            None,
-            raise_errors=mode.raise_errors,
-            replay=False,
-            aliases=aliases,
-            extra_attempts=job_count,
-        )
+        loop = ImmediateLoop(aliases, mode.errors if mode.raise_errors else None)
         try:
             loop.run()
         finally:

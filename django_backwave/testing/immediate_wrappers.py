@@ -18,12 +18,15 @@ from django.db import transaction
 from django_backwave.amqp import publishing
 from django_backwave.client.backend import BackWaveBackend
 from django_backwave.client.receipts import EnqueueTracker
+from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.features.schedules.store import operate as schedule_store
 from django_backwave.features.steps.store import events
 from django_backwave.operations import bulk, by_id
 from django_backwave.store.operate import limits, pause
 from django_backwave.testing import messages
-from django_backwave.testing.immediate_runs import wrap
+from django_backwave.testing.immediate_delays import note_delays
+from django_backwave.testing.immediate_runs import noting_delays, wrap
+from django_backwave.testing.inline_worker import _InlineWorker
 
 #: Classes and modules, each with the names of some of its functions.
 type _Functions = dict[Any, list[str]]
@@ -53,6 +56,16 @@ class _PublishTracker(EnqueueTracker):
     __exit__ = wrap(EnqueueTracker.__exit__, is_change=True)
 
 
+_settle = _InlineWorker._settle
+
+
+def _settle_noting_delays(worker: _InlineWorker, report: Report) -> SettleVerdict:
+    with worker.time_stopped() as now:  # so that even the shortest backoff isn't over before it is noted
+        verdict = _settle(worker, report)
+    note_delays(worker.using, now)
+    return verdict
+
+
 def install_wrappers() -> ExitStack:
     """Patch the functions, and return a stack that restores them when it is closed."""
     changes, boundaries = dict(_CHANGES), dict(_BOUNDARIES)
@@ -62,7 +75,7 @@ def install_wrappers() -> ExitStack:
         from django_backwave.contrib.celery import sending
 
         changes[sending] = ["send"]
-        boundaries[Celery] = ["send_task"]  # kombu would send the task again after some errors of a handler
+        boundaries[Celery] = ["send_task"]  # a task starts after Celery's ``after_task_publish``
     with ExitStack() as stack:
         for functions in (changes, boundaries):
             for owner, names in functions.items():
@@ -70,4 +83,7 @@ def install_wrappers() -> ExitStack:
                     wrapper = wrap(getattr(owner, name), is_change=functions is changes)
                     stack.enter_context(mock.patch.object(owner, name, wrapper))
         stack.enter_context(mock.patch.object(publishing, "EnqueueTracker", _PublishTracker))
+        stack.enter_context(mock.patch.object(_InlineWorker, "_settle", _settle_noting_delays))
+        # A handler that completes its job itself, as an outbox's delivery does, needs no ``_settle()``.
+        stack.enter_context(mock.patch.object(_InlineWorker, "attempt", noting_delays(_InlineWorker.attempt)))
         return stack.pop_all()

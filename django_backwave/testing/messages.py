@@ -13,8 +13,8 @@ from django_backwave.amqp.incoming import Message
 from django_backwave.amqp.receivers import Handler, Receiver, declared
 from django_backwave.amqp.store import inbox
 from django_backwave.base.ids import new_id
+from django_backwave.base.reprs import short_repr
 from django_backwave.client import discovery, hooks
-from django_backwave.client.payload import short_repr
 from django_backwave.core.bridge import Outbound
 from django_backwave.testing.autocommit import emulate_autocommit
 
@@ -97,7 +97,7 @@ def deliver(receiver: Receiver, message: Message) -> bool:
     row = receiver.received_id(id)
     with emulate_autocommit(), inbox.receiving_transaction({row: digest}, using=using) as new:
         if new:
-            call_handler(receiver, message, id, hooks.around_hooks())
+            call_handler(receiver, message, id, hooks.around_hooks(), is_alone=True)
         else:
             duplicates.record_duplicates(receiver.queue, [duplicates.Duplicate(id, row, digest)], using=using)
     return bool(new)

@@ -24,9 +24,9 @@ class Project:
         self.app_folder = folder / "shop"
         self.app_folder.mkdir()
         self.write(__init__="", settings=settings, **modules)
-        self._environment = child_environment(
-            DJANGO_SETTINGS_MODULE="shop.settings", PYTHONPATH=os.pathsep.join([str(folder), str(ROOT)])
-        )
+        # `make test-huey-2` puts an older version of a library into the path.
+        path = os.pathsep.join(filter(None, [str(folder), str(ROOT), os.environ.get("PYTHONPATH")]))
+        self._environment = child_environment(DJANGO_SETTINGS_MODULE="shop.settings", PYTHONPATH=path)
 
     def write(self, **modules):
         """Add or replace modules of the app. `settings` is what follows the base settings."""
@@ -35,8 +35,13 @@ class Project:
 
     def manage(self, *arguments, status=0, stdin=subprocess.DEVNULL):
         """Run a command, and return its output, or its errors if it is expected to fail."""
+        done = self.run_command(*arguments, status=status, stdin=stdin)
+        return done.stderr if status else done.stdout
+
+    def run_command(self, *arguments, module="django", status=0, stdin=subprocess.DEVNULL):
+        """Run a command of Django or of another module, and return the finished process."""
         done = subprocess.run(
-            [*MANAGE, *arguments],
+            [sys.executable, "-m", module, *arguments],
             env=self._environment,
             stdin=stdin,
             capture_output=True,
@@ -44,7 +49,7 @@ class Project:
             timeout=400,
         )
         assert done.returncode == status, done.stdout + done.stderr
-        return done.stderr if status else done.stdout
+        return done
 
     def run_script(self, code):
         """Run code as `manage.py shell < script.py` does, and return its output."""

@@ -150,7 +150,8 @@ def test_the_steps_keep_links_and_results_and_move_the_waiting_tasks(tmp_path, r
     project.manage("makemigrations", "shop", "--check")
     assert is_indexed("shop_run", "task_result_id")  # or the scripts would read the table once for each task
     project.run_script(find_code_block(PAGE, ".finished()"))
-    report = project.run_script(move_script).splitlines()
+    moved = project.run_command("shell", "--no-imports", "-c", move_script, status=1)
+    report = moved.stdout.splitlines()
 
     runs = read_runs(project)
     jobs = {job.payload["args"][0]: job for job in Job.objects.all()}
@@ -167,7 +168,12 @@ def test_the_steps_keep_links_and_results_and_move_the_waiting_tasks(tmp_path, r
     delayed = jobs["delayed"]
     assert (delayed.priority, delayed.queue, delayed.due_at) == (5, "mail", datetime(2100, 1, 1, tzinfo=UTC))
 
-    assert project.run_script(move_script).splitlines() == [line for line in report if "Skipped" in line]
+    assert Job.objects.get(tags__key="old-id", tags__value=old_ids["delayed"]) == delayed
+    left_behind = [name for name, old_id in old_ids.items() if f"({old_id}) is" in moved.stderr]
+    assert sorted(left_behind) == ["gone", "large", "running"]
+
+    again = project.run_command("shell", "--no-imports", "-c", move_script, status=1)
+    assert again.stdout.splitlines() == [line for line in report if "Skipped" in line]
     assert project.manage("backwave_worker", "--drain", *ONE_BY_ONE).split() == ["first", "second"]
 
 
@@ -209,7 +215,7 @@ def test_a_shutdown_timeout_decides_what_becomes_of_tasks_with_one_attempt(tmp_p
         go_file.touch()
         end_lease(sync_job)
         with project.worker():
-            assert wait_for_state(async_job, JobState.SUCCEEDED).attempt == 2
+            assert wait_for_state(async_job, JobState.DEAD_LETTERED).attempt == 1
             assert wait_for_state(sync_job, JobState.DEAD_LETTERED).attempt == 1
 
 

@@ -76,3 +76,12 @@ def test_a_guarantee_needs_a_test_that_passed(report, skipped_for, holds):
 
     found = list(problems([run.content()], "sqlite"))
     assert found == ([] if holds else ["no test of tests/conformance passed for G4"])
+
+
+@pytest.mark.parametrize(("database", "holds"), [("sqlite", True), ("postgres", False), ("mysql", False)])
+def test_permits_need_a_test_wherever_they_are_used(database, holds):
+    run = {"passed": dict.fromkeys(set(GUARANTEE_NAMES) - {"G23"}, 1), "reasons": {}}
+
+    assert list(problems([run], database)) == (
+        [] if holds else ["no test of tests/conformance passed for G23"]
+    )

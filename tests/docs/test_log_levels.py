@@ -63,11 +63,15 @@ def actions_and_levels_in(function: ast.AST, module: ast.Module) -> set[tuple[st
             case ast.Call(func=ast.Attribute(attr="log"), args=[level, line, *_]):
                 # Another function of the module may have chosen the level.
                 levels = re.findall(LEVEL, source_of_argument(level, module))
+            case ast.Call(func=ast.Name(id="log_frequent_line"), args=[_, level, line, *_]):
+                levels = re.findall(LEVEL, source_of_argument(level, module))
             case ast.Call(func=ast.Attribute(attr=method), args=[line, *_]) if method in LEVELS_BY_METHOD:
                 levels = [LEVELS_BY_METHOD[method]]
             case _:
                 continue
-        actions = re.findall(r"\baction=(\w+)", source_of_argument(line, function))
+        actions = re.findall(
+            r"\baction=(\w+)", source_of_argument(line, function) or source_of_argument(line, module)
+        )
         found |= {(action, level) for action in actions for level in levels}
     return found
 

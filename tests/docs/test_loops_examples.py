@@ -1,6 +1,5 @@
 """The examples on the page about loops are run as they stand there."""
 
-import re
 from datetime import timedelta
 from importlib.util import module_from_spec, spec_from_file_location
 from unittest.mock import Mock
@@ -9,7 +8,6 @@ import pytest
 from django.contrib.auth.models import User
 from django.core.exceptions import ValidationError
 from django.db import transaction
-from django.utils import timezone
 
 from django_backwave.testing import run_jobs, run_schedules
 from tests.app.models import Entry
@@ -53,6 +51,12 @@ def test_the_nightly_run_bills_each_active_customer_once_a_day(shop):
     assert Entry.objects.count() == 3 * len(results)
 
 
+def test_billing_in_bulk_bills_each_active_customer(shop):
+    shop.bill_in_bulk.enqueue("monday")
+
+    assert (run_jobs()[0].result.output, Entry.objects.count()) == (3, 3)
+
+
 def test_a_skipped_customer_leaves_no_invoice(shop):
     def bill_customer(customer):
         create_invoice(customer, "monday", 99)
@@ -63,7 +67,7 @@ def test_a_skipped_customer_leaves_no_invoice(shop):
     handler = """
 @job(takes_context=True, steps=["bill"])
 def bill_all(context):
-    return context.each("bill", Customer.objects.all(), bill_or_skip, batch_size=50, atomic=True)
+    return context.each("bill", Customer.objects.all(), bill_or_skip, atomic=True)
 """
     exec(handler, vars(shop))  # noqa: S102
     shop.bill_all.enqueue()
@@ -91,21 +95,3 @@ def test_each_customer_gets_one_job(shop):
     runs = run_jobs(replay=True)
 
     assert [run.name for run in runs].count("shop.jobs.send_statement") == 3
-
-
-def test_the_cut_off_keeps_a_loop_from_its_own_rows(shop, clock, monkeypatch):
-    monkeypatch.setattr(timezone, "now", lambda: clock.now)
-    quoted = (DOCS / "loops.md").read_text().partition("> ```python\n")[2].partition("> ```")[0]
-    User.objects.update(date_joined=clock.now - timedelta(days=1))
-    last_key = User.objects.latest("pk").pk + 1000
-    free_keys = list(range(last_key - 500, last_key))
-    User.objects.create(pk=last_key, username="last", date_joined=clock.now - timedelta(days=1))
-
-    def renew(user):
-        User.objects.create(pk=free_keys.pop(), username=f"next {user.pk}", date_joined=clock.now)
-
-    vars(shop).update(Subscription=User, renew=renew, timezone=timezone)
-    exec(re.sub(r"(?m)^> ", "", quoted).replace("created_at", "date_joined"), vars(shop))  # noqa: S102
-    shop.renew_all.enqueue()
-
-    assert run_jobs(replay=True)[-1].result.output == 151

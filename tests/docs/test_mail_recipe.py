@@ -57,6 +57,10 @@ def last_message(sendmail):
     return email.message_from_bytes(sendmail.call_args.args[2], policy=email.policy.default)
 
 
+def attempted_recipients(sendmail):
+    return [each for call in sendmail.call_args_list for each in call.args[1]]
+
+
 def refusal(code):
     return smtplib.SMTPRecipientsRefused({"ada@example.com": (code, b"Refused")})
 
@@ -78,18 +82,18 @@ def test_a_mail_arrives_with_all_its_parts_after_an_outage(stored_mails, sendmai
     )
     message.attach_alternative("<p>Schön</p>", "text/html")
     message.attach("März.pdf", pdf, "application/pdf")
-    sendmail.side_effect = [smtplib.SMTPServerDisconnected, {}]
+    sendmail.side_effect = [smtplib.SMTPServerDisconnected, {}, {}, {}]
 
     assert message.send() == 1
     sendmail.assert_not_called()
-    assert run_with_retries() == ["failed", "succeeded"]
+    assert run_with_retries() == ["failed", *["succeeded"] * 4]
 
-    sender, recipients, content = sendmail.call_args.args
+    sender, _, content = sendmail.call_args.args
     assert smtplib.quoteaddr(sender) == "<shop@example.com>"
-    assert [smtplib.quoteaddr(each) for each in recipients] == [
-        "<zoe@xn--bcher-kva.example>",
+    assert [smtplib.quoteaddr(each) for each in attempted_recipients(sendmail)[1:]] == [
         "<cc@example.com>",
         "<hidden@example.com>",
+        "<zoe@xn--bcher-kva.example>",
     ]
     assert b"hidden@" not in content
     assert content.count(b"\n") == content.count(b"\r\n")
@@ -116,7 +120,7 @@ def test_each_mail_with_a_recipient_gets_its_own_job():
     recipients = (["ada@example.com"], [], ["bob@example.com"])
 
     assert mail.send_mass_mail([("News", "Hello", None, each) for each in recipients]) == 2
-    assert len(enqueued_jobs()) == 2
+    assert len(enqueued_jobs("shop.jobs.send_stored_mail")) == 2
 
 
 def test_a_rollback_sends_nothing(stored_mails, sendmail):
@@ -134,11 +138,22 @@ def test_a_failed_enqueue_leaves_no_row(stored_mails):
     assert not stored_mails.exists()
 
 
-def test_a_failure_before_the_commit_repeats_the_identical_mail(stored_mails, sendmail):
-    send_receipt()
+def test_a_failed_write_after_sending_repeats_no_mail(stored_mails, sendmail):
+    """At a strict isolation level, a write that conflicts with another recipient's job fails in this way."""
+    mail.send_mail("Receipt", "Thank you", "shop@example.com", THREE_RECIPIENTS)
 
     with failing_once("DELETE", stored_mails.model):
-        assert run_with_retries() == ["failed", "succeeded"]
+        assert run_with_retries().count("failed") == 1
+
+    assert attempted_recipients(sendmail) == THREE_RECIPIENTS
+    assert not stored_mails.exists()
+
+
+def test_a_lost_answer_repeats_the_identical_mail(stored_mails, sendmail):
+    sendmail.side_effect = [smtplib.SMTPServerDisconnected, {}]
+    send_receipt()
+
+    run_with_retries()
 
     first, second = sendmail.call_args_list
     assert first == second
@@ -150,7 +165,7 @@ def test_a_temporary_refusal_is_retried(sendmail):
     sendmail.side_effect = [refusal(450), {}]
     send_receipt()
 
-    assert run_with_retries() == ["failed", "succeeded"]
+    assert run_with_retries() == ["failed", "succeeded", "succeeded"]
 
 
 def test_a_permanent_refusal_is_dead_lettered_and_can_be_requeued(sendmail):
@@ -161,8 +176,64 @@ def test_a_permanent_refusal_is_dead_lettered_and_can_be_requeued(sendmail):
     assert run.result.state is JobState.DEAD_LETTERED
     operations.requeue([run.result.id])
 
-    assert run_with_retries() == ["succeeded"]
+    assert run_with_retries() == ["succeeded", "succeeded"]
     assert last_message(sendmail)["Subject"] == "Receipt"
+
+
+def refuse_like_smtplib(sendmail, **codes_by_name):
+    """Answer each recipient with its next code, or accept it. Return the list of accepted recipients."""
+    accepted = []
+
+    def send(sender, recipients, content):
+        codes = {each: codes_by_name.get(each.partition("@")[0]) for each in recipients}
+        refused = {each: (left.pop(0), b"Refused") for each, left in codes.items() if left}
+        if len(refused) == len(recipients):
+            raise smtplib.SMTPRecipientsRefused(refused)
+        accepted.extend(each for each in recipients if each not in refused and sender != "server@example.com")
+        return refused
+
+    sendmail.side_effect = send
+    return accepted
+
+
+THREE_RECIPIENTS = ["ada@example.com", "bob@example.com", "eve@example.com"]
+
+
+def test_each_recipient_is_retried_or_dead_lettered_alone(stored_mails, sendmail):
+    accepted = refuse_like_smtplib(sendmail, bob=[450, 450], eve=[550])
+    mail.send_mail("Receipt", "Thank you", "shop@example.com", THREE_RECIPIENTS)
+
+    run_with_retries()
+
+    assert accepted == ["ada@example.com", "bob@example.com"]
+    operations.requeue([Job.objects.get(state=JobState.DEAD_LETTERED).pk])
+    run_jobs()
+    assert accepted == THREE_RECIPIENTS
+    assert not stored_mails.exists()
+
+
+def test_an_address_in_to_and_cc_gets_one_copy(sendmail):
+    mail.EmailMessage(
+        "Receipt", "", "shop@example.com", ["Ada <ada@example.com>"], cc=["ada@example.com"]
+    ).send()
+
+    run_jobs()
+
+    assert attempted_recipients(sendmail) == ["ada@example.com"]
+
+
+def test_a_stored_job_for_a_whole_mail_reaches_each_recipient(stored_mails, sendmail):
+    from shop.jobs import send_stored_mail
+
+    accepted = refuse_like_smtplib(sendmail, bob=[450])
+    send_stored_mail.enqueue(
+        stored_mails.create(sender="shop@example.com", recipients=THREE_RECIPIENTS, content=b"Thank you")
+    )
+
+    run_with_retries()
+
+    assert sorted(accepted) == THREE_RECIPIENTS
+    assert not stored_mails.exists()
 
 
 def test_unsent_mail_is_deleted_after_35_days(stored_mails):
@@ -188,7 +259,7 @@ def test_an_alert_bypasses_the_queue(sendmail, clock):
 
     assert last_message(sendmail)["To"] == "ops@example.com"
     assert "dead-lettered" in last_message(sendmail).get_content()
-    assert enqueued_jobs() == []
+    assert enqueued_jobs("shop.jobs.send_stored_mail") == []
 
 
 def test_an_error_report_is_sent_without_the_database(sendmail, django_assert_num_queries):
@@ -213,4 +284,4 @@ def test_the_sender_or_the_prefix_alone_does_not_bypass_the_queue():
     send_receipt(sender="server@example.com")
     send_receipt(subject="[Django] Receipt")
 
-    assert len(enqueued_jobs()) == 2
+    assert len(enqueued_jobs("shop.jobs.send_stored_mail")) == 2

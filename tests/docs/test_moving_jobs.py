@@ -1,7 +1,6 @@
-"""The recipes move waiting jobs out of the real huey, django-rq and Django-Q2."""
+"""The recipes move waiting jobs out of the real huey, django-rq, Django-Q2 and procrastinate."""
 
 import json
-import os
 import re
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
@@ -9,12 +8,12 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from django_backwave import JobState
-from django_backwave.models import Job
-from tests.docs.code_blocks import DOCS, code_blocks, find_code_block
+from django_backwave.models import Job, Schedule
+from tests.docs.code_blocks import find_code_block
+from tests.docs.moving import PAGE, add_recipes, lines_left_behind
 from tests.docs.project import Project
-from tests.support.optional_programs import require_module, require_program
+from tests.support.optional_programs import require_module
 from tests.support.ports import free_port
-from tests.support.processes import Process
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -22,7 +21,6 @@ pytestmark = [
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
-PAGE = "moving-jobs.md"
 LATER = datetime(2100, 1, 15, 9, 30, 20, tzinfo=UTC)
 BERLIN = ZoneInfo("Europe/Berlin")
 SCRIPT_HEAD = f"""
@@ -47,6 +45,9 @@ def index(value): ...
 
 {decorator}
 def removed(): ...
+
+{decorator}
+def paused(): ...
 """
 NEW_TASKS = """
 from django_backwave import job
@@ -62,6 +63,9 @@ def send(value, copies=1):
 
 @job(key="index:{value}", unique_for="unfinished")
 def index(value): ...
+
+@job
+def paused(): ...
 """
 KILLED_COMMAND = """
 import os
@@ -70,7 +74,7 @@ from django.db import transaction
 from django_backwave.compat import task_enqueued
 
 def kill_at_second_job(task_result, **_):
-    if task_result.args == ["second"]:
+    if "second" in [*task_result.args, *task_result.kwargs.values()]:
         {kill}
 
 task_enqueued.connect(kill_at_second_job)
@@ -89,13 +93,7 @@ def create_old_project(folder, settings, imports="", decorator=""):
 def upgrade(project, module, function):
     """Rewrite the tasks, and add the page's files, with a command that calls this recipe."""
     project.write(tasks=NEW_TASKS)
-    for block in code_blocks(DOCS / PAGE):
-        path = project.app_folder / re.match(r"# shop/(\S+)\n", block.code)[1]
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(block.code)
-    command = find_code_block(PAGE, "class Command").replace("move_from_huey", module)
-    path = project.app_folder / "management" / "commands" / "move_old_jobs.py"
-    path.write_text(command.replace("move_huey_tasks", function))
+    add_recipes(project, module, function)
 
 
 def move_with_kills(project):
@@ -103,9 +101,14 @@ def move_with_kills(project):
     for kill, jobs_afterwards in zip(KILLS, [1, 2], strict=True):
         project.run_script(KILLED_COMMAND.format(kill=kill))
         assert Job.objects.count() == jobs_afterwards
-    first, second = (project.manage("move_old_jobs") for _ in range(2))
-    assert re.sub(r"\d+ moved", "0 moved", first) == second
-    return [line for line in first.splitlines() if line.startswith("Left behind: ")]
+    first, second = (project.run_command("move_old_jobs", status=1).stdout for _ in range(2))
+    assert lines_left_behind(first) == lines_left_behind(second)
+    assert set(re.findall(r"(\d+) moved", second)) == {"0"}
+    return lines_left_behind(first)
+
+
+def tags_of(value):
+    return dict(job_with(value).tags.values_list("key", "value"))
 
 
 def assert_left_behind(lines, *patterns):
@@ -118,11 +121,18 @@ def assert_left_behind(lines, *patterns):
 
 
 def moved_arguments():
-    return sorted(job.payload["args"][0] for job in Job.objects.all())
+    return sorted(map(value_of, Job.objects.all()))
+
+
+def value_of(job):
+    args, kwargs = job.payload["args"], job.payload["kwargs"]
+    if isinstance(kwargs, list):  # a marker comes first if a value has a type that JSON lacks
+        _, kwargs = kwargs
+    return args[0] if args else kwargs["value"]
 
 
 def job_with(value):
-    [job] = (job for job in Job.objects.all() if job.payload["args"] == [value])
+    [job] = (job for job in Job.objects.all() if value_of(job) == value)
     return job
 
 
@@ -132,6 +142,7 @@ def assert_common_jobs_were_moved(project):
     assert job_with("first").due_at < job_with("second").due_at
     printed = project.manage("backwave_worker", "--drain", "--concurrency", "1")
     assert {"first 1", "second 2"} <= set(printed.splitlines())
+    return printed
 
 
 HUEY_SETTINGS = """
@@ -148,13 +159,15 @@ HUEY.execute(HUEY.dequeue())  # as the consumer does, which puts it into the sch
 send("first")
 send("second", copies=2)
 index("keyed")
-send.schedule(("delayed",), eta=LATER)
+print(send.schedule(("delayed",), eta=LATER).id)
 send("expiring", expires=LATER)
 send("expired", expires=datetime.datetime(2020, 1, 1))
 send("revoked").revoke()
 HUEY.revoke_by_id(send.schedule(("revoked for now",), eta=LATER).id, LATER - timedelta(days=1))
 send({7})
 removed()
+paused()
+paused.revoke()
 HUEY.enqueue(send.s("pipeline").then(send))
 HUEY.storage.enqueue(b"garbage")
 for twin in [send.s("first twin"), send.s("second twin")]:
@@ -168,7 +181,7 @@ def test_hueys_tasks_move_once_with_their_times(tmp_path, utc):
     require_module("huey")
     settings = HUEY_SETTINGS.format(file=str(tmp_path / "huey.sqlite3"), utc=utc)
     project = create_old_project(tmp_path, settings, "from huey.contrib.djhuey import task", "@task()")
-    project.run_script(SCRIPT_HEAD + FILL_HUEY)
+    old_id = project.run_script(SCRIPT_HEAD + FILL_HUEY).strip()
     upgrade(project, "move_from_huey", "move_huey_tasks")
 
     left_behind = move_with_kills(project)
@@ -178,6 +191,7 @@ def test_hueys_tasks_move_once_with_their_times(tmp_path, utc):
         r"shop\.tasks\.send .*InvalidArguments",
         r"shop\.tasks\.removed .*ImportError",
         r"shop\.tasks\.send .*other tasks follow it",
+        r"shop\.tasks\.paused .*its function is revoked",
         "unreadable task b'garbage'",
         "order-7.*another task has the same id",
         "order-7.*another task has the same id",
@@ -196,6 +210,42 @@ def test_hueys_tasks_move_once_with_their_times(tmp_path, utc):
     assert job_with("in huey's schedule").expires_at == LATER + timedelta(seconds=60)
     assert_common_jobs_were_moved(project)
     assert job_with("expired").state == JobState.CANCELLED
+    project.run_script(f"from shop.reminders import *; cancel_old_reminder({old_id!r})")
+    assert job_with("delayed").state == JobState.CANCELLED
+    assert job_with("revoked for now").state == JobState.READY
+
+
+HUEY_WITH_ACKS = """
+INSTALLED_APPS += ["huey.contrib.djhuey"]
+HUEY = {{"huey_class": "huey.{huey_class}", "connection": {{"port": {port}}}, "acks": True}}
+"""
+RESERVE_HUEY_TASKS = """
+from huey.contrib.djhuey import HUEY
+
+for value in ["lease has run out", "lease goes on", "waiting"]:
+    send(value)
+HUEY.touch(HUEY.dequeue(), 0.001)
+HUEY.dequeue()
+"""
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("huey_class", ["RedisHuey", "PriorityRedisHuey"])
+def test_hueys_running_tasks_are_named_until_they_are_requeued(tmp_path, redis_port, huey_class):
+    require_module("huey")
+    settings = HUEY_WITH_ACKS.format(huey_class=huey_class, port=redis_port)
+    project = create_old_project(tmp_path, settings, "from huey.contrib.djhuey import task", "@task()")
+    project.run_script(SCRIPT_HEAD + RESERVE_HUEY_TASKS)
+    upgrade(project, "move_from_huey", "move_huey_tasks")
+
+    output = project.run_command("move_old_jobs", status=1).stdout
+
+    assert_left_behind(lines_left_behind(output), *[r"shop\.tasks\.send .*it was running"] * 2)
+    assert moved_arguments() == ["waiting"]
+
+    project.run_script("from huey.contrib.djhuey import HUEY; HUEY.storage.dlq_requeue()")
+    project.manage("move_old_jobs", status=1)
+    assert moved_arguments() == ["lease has run out", "waiting"]
 
 
 RQ_SETTINGS = """
@@ -204,10 +254,14 @@ RQ_QUEUES = {{name: {{"HOST": "127.0.0.1", "PORT": {port}, "DB": 0}} for name in
 """
 FILL_RQ = """
 import django_rq
-from rq import Callback, Repeat, SimpleWorker
+from rq import Callback, Queue, Repeat, SimpleWorker
+from rq.group import Group
+from rq.webhook import Webhook
 
 queue = django_rq.get_queue()
 send.delay("finished")
+scheduler = django_rq.get_scheduler()
+scheduler.enqueue_job(scheduler.schedule(LATER, send, args=["interval"], interval=60))
 SimpleWorker([queue], connection=queue.connection).work(burst=True)
 queue.enqueue(send, "first", job_id="order-7")
 send.delay("second", copies=2)
@@ -223,6 +277,16 @@ queue.enqueue(Shelf().count)
 queue.enqueue(send, "child", depends_on=send.delay("parent"))
 queue.enqueue(send, "callback", on_success=Callback(done))
 queue.enqueue(send, "repeat", repeat=Repeat(times=3, interval=60))
+queue.enqueue(send, "webhook", webhooks=[Webhook("http://localhost/done", "finished")])
+queue.enqueue(send, "meta", meta={"tenant": "acme"})
+queue.remove(send.delay("taken out"))
+Queue("unknown", connection=queue.connection).enqueue(send, "stray")
+queue.enqueue_at(LATER, send, "expiring", ttl=60, job_id="x" * 101)
+Group.create(queue.connection, "import").enqueue_many(queue, [queue.prepare_data(send, ["grouped"])])
+index.delay("keyed")
+scheduler.cron("0 3 * * *", send, args=["cron"])
+scheduler.enqueue_at(LATER, send, "rq-scheduler's")
+scheduler.cancel(scheduler.enqueue_at(LATER, send, "cancelled in rq-scheduler"))
 """
 REUSE_RQ_ID = """
 import django_rq
@@ -230,23 +294,12 @@ django_rq.get_queue().enqueue("shop.tasks.send", "same id", job_id="order-7")
 """
 
 
-@pytest.fixture
-def redis_port(tmp_path):
-    require_program("redis-server")
-    port = free_port()
-    # Redis logs to its standard output, unless it is told otherwise.
-    options = f"--bind 127.0.0.1 --port {port} --logfile /dev/stderr --save".split()
-    server = Process(["redis-server", *options, "", "--dir", str(tmp_path)], dict(os.environ))
-    try:
-        server.wait_for("Ready to accept connections")
-        yield port
-    finally:
-        server.end()
-
-
 @pytest.mark.extra
-def test_rqs_jobs_move_once_with_their_times(tmp_path, redis_port):
+@pytest.mark.parametrize("prefix", ["rq", "{shop}"])
+def test_rqs_jobs_move_once_with_their_times(tmp_path, redis_port, monkeypatch, prefix):
     require_module("django_rq")
+    require_module("rq_scheduler")
+    monkeypatch.setenv("RQ_KEY_PREFIX", prefix)
     project = create_old_project(
         tmp_path, RQ_SETTINGS.format(port=redis_port), "import django_rq", "@django_rq.job"
     )
@@ -266,13 +319,93 @@ def test_rqs_jobs_move_once_with_their_times(tmp_path, redis_port):
         "'child'.*its status is deferred",
         "'callback'.*it has a callback",
         "'repeat'.*it repeats",
+        "'interval'.*it repeats",
+        "'cron'.*it repeats",
+        "'webhook'.*it has a webhook",
+        "'meta'.*it has meta",
+        "'taken out'.*taken out of its queue",
+        "'stray'.*its queue unknown is not in RQ_QUEUES",
     )
-    assert moved_arguments() == ["delayed", "first", "keyed", "other queue", "second"]
+    assert moved_arguments() == [
+        "delayed",
+        "expiring",
+        "first",
+        "grouped",
+        "keyed",
+        "other queue",
+        "rq-scheduler's",
+        "second",
+    ]
+    assert job_with("rq-scheduler's").due_at == LATER
+    assert job_with("expiring").expires_at == LATER + timedelta(seconds=60)
+    assert tags_of("first") == {"old-id": "order-7"}
+    assert tags_of("grouped")["old-group"] == "import"
+    project.run_script("from shop.reminders import *; cancel_old_reminder('x' * 101)")
+    assert job_with("expiring").state == JobState.CANCELLED
     assert_common_jobs_were_moved(project)
 
     project.run_script(REUSE_RQ_ID)
-    project.manage("move_old_jobs")
+    project.manage("move_old_jobs", status=1)
     assert "same id" in moved_arguments()
+
+
+KILL_WHILE_DELETING = """
+import os
+from django.core.management import call_command
+from rq.job import Job
+
+remove = Job._remove_from_registries
+Job._remove_from_registries = lambda *args, **kwargs: (remove(*args, **kwargs), os._exit(0))
+call_command("move_old_jobs")
+os._exit(1)
+"""
+
+
+@pytest.mark.extra
+def test_a_kill_during_rqs_delete_leaves_nothing_behind(tmp_path, redis_port):
+    require_module("django_rq")
+    project = create_old_project(
+        tmp_path, RQ_SETTINGS.format(port=redis_port), "import django_rq", "@django_rq.job"
+    )
+    project.run_script(SCRIPT_HEAD + "send.delay('first'); index.delay('keyed'); index.delay('keyed')")
+    upgrade(project, "move_from_rq", "move_rq_jobs")
+    project.run_script(KILL_WHILE_DELETING)
+
+    output = project.manage("move_old_jobs")
+
+    assert "default: 3 moved, 0 left behind" in output
+    assert re.search(r"Merged: shop\.tasks\.index", output)
+    assert moved_arguments() == ["first", "keyed"]
+
+
+@pytest.mark.extra
+def test_the_remains_of_a_deleted_rq_job_stop_no_other_job(tmp_path, redis_port):
+    require_module("django_rq")
+    project = create_old_project(
+        tmp_path, RQ_SETTINGS.format(port=redis_port), "import django_rq", "@django_rq.job"
+    )
+    project.run_script(
+        SCRIPT_HEAD + "send.delay('first'); job = send.delay(0); job.delete(); job.save_meta()"
+    )
+    upgrade(project, "move_from_rq", "move_rq_jobs")
+
+    project.manage("move_old_jobs")
+
+    assert moved_arguments() == ["first"]
+
+
+@pytest.mark.extra
+def test_a_redis_that_does_not_answer_stops_no_other_queue(tmp_path, redis_port):
+    require_module("django_rq")
+    settings = RQ_SETTINGS.format(port=redis_port) + f"RQ_QUEUES['default']['PORT'] = {free_port()}"
+    project = create_old_project(tmp_path, settings)
+    project.run_script("import django_rq; django_rq.get_queue('high').enqueue('shop.tasks.send', 'first')")
+    upgrade(project, "move_from_rq", "move_rq_jobs")
+
+    output = project.run_command("move_old_jobs", status=1).stdout
+
+    assert_left_behind(lines_left_behind(output), "the rest of rq's queue default: ConnectionError")
+    assert moved_arguments() == ["first"]
 
 
 Q2_SETTINGS = """
@@ -284,7 +417,7 @@ from django_q.models import OrmQ
 from django_q.tasks import async_chain, async_iter, async_task
 
 async_task("shop.tasks.send", "first")
-async_task(send, "second", copies=2, group="mail")
+async_task(send, "second", copies=2, group="mail", timeout=30)
 async_task(index, "keyed")
 async_task(send, "delayed")
 OrmQ.objects.filter(pk=OrmQ.objects.latest("pk").pk).update(lock=LATER)
@@ -322,6 +455,8 @@ def test_django_q2s_tasks_move_once_with_their_times(q2_project):
         "row 10.*async_iter",
     )
     assert moved_arguments() == ["delayed", "first", "keyed", "second"]
+    assert job_with("second").timeout_seconds == 30
+    assert tags_of("second").keys() == {"old-id", "old-group"}
     assert_common_jobs_were_moved(q2_project)
 
 
@@ -348,13 +483,22 @@ add("cron", "C", cron="30 10 * * *")
 add("twin", "H")
 add("twin", "H")
 add("stopped", "H", repeats=0)
-add("declared", "H", "shop.tasks.index", args=None)
+add("declared", "H", "shop.tasks.index")
 add("counted", "H", repeats=3)
 add("hook", "H", hook="shop.tasks.done")
 add("keywords", "H", kwargs="copies=2")
 add("yearly", "Y")
 add("removed", "H", "shop.tasks.removed")
 add("customer", "H", "shop.tasks.index")
+add("timeout", "H", kwargs="{'timeout': 30}")
+add("30th", "M", next_run=LATER.replace(day=30))
+add("days", "C", cron="0 3 */2 * 1")
+add("weekdays", "C", cron="0 3 * * 1/2")
+add("postponed", "C", cron="0 3 * * mon-fri")
+"""
+DECLARATION = """
+from django_backwave import schedule
+schedule(index, "@hourly", args=["declared"])
 """
 PRINT_ACTIVE_Q2_SCHEDULES = """
 from django_q.models import Schedule
@@ -398,8 +542,7 @@ FIRST_TWO_OCCURRENCES = {
 def test_django_q2s_schedules_move_once_with_their_times(q2_project):
     q2_project.run_script(SCRIPT_HEAD + FILL_Q2_SCHEDULES)
     upgrade(q2_project, "move_q2_schedules", "move_q2_schedules")
-    recipe = find_code_block(PAGE, "DECLARED_IN_CODE = []")
-    q2_project.write(move_q2_schedules=recipe.replace("CODE = []", 'CODE = ["shop.tasks.index"]'))
+    q2_project.write(tasks=NEW_TASKS + DECLARATION)
 
     left_behind = move_with_kills(q2_project)
 
@@ -411,11 +554,127 @@ def test_django_q2s_schedules_move_once_with_their_times(q2_project):
         "schedule 19.*its type is Yearly",
         "schedule 20.*ImportError",
         "schedule 21.*declared in code",
+        "schedule 22.*other options",
+        "schedule 23.*not every month has its day",
+        "schedule 24.*means other times",
+        "schedule 25.*means other times",
     )
     still_active = q2_project.run_script(PRINT_ACTIVE_Q2_SCHEDULES).split()
-    assert still_active == ["counted", "hook", "keywords", "yearly", "removed", "customer"]
+    assert (
+        " ".join(still_active) == "counted hook keywords yearly removed customer timeout 30th days weekdays"
+    )
+    assert not Schedule.objects.filter(id="stored:declared").exists()
+    assert tags_of("delayed") == {"old-id": "4", "old-name": "delayed"}
+    assert job_with("postponed").due_at == LATER
+    q2_project.write(tasks=NEW_TASKS)  # or the worker could meet the full hour
     assert_common_jobs_were_moved(q2_project)
-    assert moved_arguments() == ["delayed", "first", "keyed", "second"]
+    assert moved_arguments() == ["delayed", "first", "keyed", "postponed", "second"]
     expected = {name: [at.timestamp() for at in times] for name, times in FIRST_TWO_OCCURRENCES.items()}
     printed = q2_project.run_script(PRINT_OCCURRENCES.format(expected=expected))
     assert json.loads(printed.splitlines()[-1]) == expected
+
+
+KILL_BEFORE_SWITCHING_OFF = """
+import os
+from django.core.management import call_command
+from django.db import connection
+
+def kill(execute, sql, *rest):
+    return os._exit(0) if sql.startswith("UPDATE") and "django_q_schedule" in sql else execute(sql, *rest)
+
+with connection.execute_wrapper(kill):
+    call_command("move_old_jobs")
+os._exit(1)
+"""
+MOVE_AFTER_THE_NEXT_RUN = """
+import time_machine
+from django.core.management import call_command
+
+with time_machine.travel(LATER + timedelta(minutes=5)), virtual_clock(LATER + timedelta(minutes=5)):
+    call_command("move_old_jobs")
+    run_schedules("daily", until=timedelta(hours=1), run=True)
+"""
+
+
+@pytest.mark.extra
+@pytest.mark.fresh_database  # because the project adds tables
+def test_a_schedule_that_comes_due_between_a_kill_and_the_next_move_runs_once(q2_project):
+    require_module("time_machine")
+    q2_project.run_script(SCRIPT_HEAD + FILL_Q2_SCHEDULES.split('add("first"')[0] + 'add("daily", "D")')
+    upgrade(q2_project, "move_q2_schedules", "move_q2_schedules")
+    q2_project.run_script(KILL_BEFORE_SWITCHING_OFF)
+
+    q2_project.run_script(f"{SCRIPT_HEAD}from django_backwave.testing import *{MOVE_AFTER_THE_NEXT_RUN}")
+
+    assert moved_arguments() == ["daily"]
+    assert q2_project.run_script(PRINT_ACTIVE_Q2_SCHEDULES).split() == []
+
+
+FILL_PROCRASTINATE = """
+from django.db import connection
+from procrastinate.contrib.django import app
+
+send.defer(value="first")
+send.defer(value="second", copies=2)
+index.defer(value="keyed")
+send.configure(schedule_at=LATER).defer(value="delayed")
+send.configure(lock="account:7", queueing_lock="sync", priority=-2).defer(value="locked last")
+send.configure(lock="account:7", priority=-1).defer(value="locked first")
+app.job_manager.cancel_job_by_id(send.defer(value="cancelled"))
+app.task(name="old name")(done).defer(value="renamed")
+app.task(name="shop.tasks.tick")(done).defer(value="periodic", timestamp=1_800_000_000)
+removed.configure(lock="account:8").defer()
+send.configure(lock="account:8").defer(value="behind a removed task")
+send.configure(lock="account:9").defer(value="behind a running task")
+running = send.configure(lock="account:9").defer(value="running")
+connection.cursor().execute("UPDATE procrastinate_jobs SET status = 'doing' WHERE id = %s", [running])
+"""
+PERIODIC_TASK = """
+from django_backwave import schedule
+
+@job
+def tick(value, timestamp):
+    print(value, timestamp.isoformat())
+
+schedule(tick, "0 3 29 2 *", tz="UTC", kwargs={"value": "new"}, occurrence="timestamp as datetime")
+"""
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.fresh_database  # because the project adds tables
+def test_procrastinates_jobs_move_once_with_their_locks(tmp_path):
+    require_module("procrastinate")
+    settings = 'INSTALLED_APPS += ["procrastinate.contrib.django"]'
+    project = create_old_project(
+        tmp_path, settings, "from procrastinate.contrib.django import app", "@app.task"
+    )
+    project.manage("migrate", "procrastinate")
+    project.run_script(SCRIPT_HEAD + FILL_PROCRASTINATE)
+    upgrade(project, "move_from_procrastinate", "move_procrastinate_jobs")
+    recipe = find_code_block(PAGE, "PATHS = {}").replace("= {}", '= {"old name": "shop.tasks.send"}')
+    project.write(move_from_procrastinate=recipe, tasks=NEW_TASKS + PERIODIC_TASK)
+
+    left_behind = move_with_kills(project)
+
+    assert_left_behind(
+        left_behind,
+        "job 13.*it was running",
+        "job 10.*ImportError",
+        "job 11.*in its lock stays behind",
+        "job 12.*in its lock stays behind",
+    )
+    assert moved_arguments() == [
+        "delayed",
+        "first",
+        "keyed",
+        "locked first",
+        "locked last",
+        "periodic",
+        "renamed",
+        "second",
+    ]
+    assert tags_of("delayed") == {"old-id": "4"}
+    assert job_with("locked first").state == JobState.READY
+    assert job_with("locked last").state == JobState.WAITING
+    assert job_with("locked last").key == "sync"
+    assert "periodic 2027-01-15T08:00:00+00:00" in assert_common_jobs_were_moved(project)

@@ -13,7 +13,7 @@ from django.core.management import call_command
 from django.http import HttpRequest
 
 from django_backwave import JobState, operations
-from django_backwave.exceptions import InvalidArguments
+from django_backwave.exceptions import DuplicateKey, InvalidArguments
 from django_backwave.models import Attempt, Job
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.docs.code_blocks import code_in_last_column, find_code_block
@@ -462,3 +462,49 @@ def test_arguments_that_need_pickle_are_refused(shop, value):
 def test_options_without_an_equivalent_are_refused(shop, option):
     with pytest.raises(TypeError, match=f"option '{option}'"):
         shop.define(f"{option}=60")
+
+
+# The table for procrastinate.
+
+FOR_PROCRASTINATE = code_in_last_column(PAGE, "procrastinate")
+
+
+def test_a_lock_keeps_the_order_and_a_dead_letter_holds_it_up(shop):
+    shop.define("max_attempts=1", "return 1 / number")
+    [locked] = map(shop.evaluate, FOR_PROCRASTINATE["a lock"])
+    first, _ = locked.enqueue(number=0), locked.enqueue(number=2)
+
+    assert [run.outcome for run in run_jobs(raise_errors=False)] == ["failed"]
+    first.discard()
+    assert run_for_outputs() == [0.5]
+
+
+def test_a_queueing_lock_allows_one_job_that_has_not_started(shop):
+    shop.define(body="raise Retry(60)")
+    [unique] = map(shop.evaluate, FOR_PROCRASTINATE["a queueing lock"])
+
+    assert unique.enqueue(number=1).created
+    assert not unique.enqueue(number=2).created
+    with pytest.raises(DuplicateKey):
+        unique.using(on_conflict="reject").enqueue(number=2)
+    run_jobs()
+    assert unique.enqueue(number=3).created
+
+
+def test_two_retries_are_three_attempts(shop):
+    shop.define(*FOR_PROCRASTINATE["retries"], "raise ValueError")
+    shop.f.enqueue(number=7)
+
+    run_with_retries()
+
+    assert seconds_between_attempts() == [60, 60]
+
+
+def test_a_periodic_task_gets_its_timestamp(shop, settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+    shop.define(body="return timestamp.timestamp()", signature="f(timestamp)")
+    shop.exec_module(*FOR_PROCRASTINATE["a periodic task"])
+
+    [result] = run_schedules("shop_tasks.f", until=timedelta(days=1), run=True)
+
+    assert result.output == START.replace(hour=3).timestamp()

@@ -7,7 +7,6 @@ import re
 from django_backwave.monitoring.doctor import CheckLimits
 from django_backwave.monitoring.doctor.run_checks import all_check_groups
 from django_backwave.monitoring.rules import RULES
-from django_backwave.operations.limit_names import IMPOSSIBLE_TENANT
 from django_backwave.why_messages import REASON_TEMPLATES
 from tests.docs.code_blocks import DOCS, ROOT
 
@@ -65,7 +64,10 @@ def test_every_code_of_why_has_its_entry() -> None:
 
 
 def test_every_system_check_has_its_entry() -> None:
-    assert documented_ids("System checks") == sorted(find_in_source(r'"(django_backwave\.[EWI]\d+)"'))
+    # E018 looks for this id among the silenced checks.
+    named = set(find_in_source(r'"(django_backwave\.[EWI]\d+)"')) - {"django_backwave.W046"}
+
+    assert documented_ids("System checks") == sorted(named)
 
 
 def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
@@ -83,10 +85,8 @@ def test_every_check_of_the_doctor_has_its_entry_or_is_a_rule() -> None:
 
 
 def test_every_log_line_has_its_entry() -> None:
-    actions = (
-        find_in_source(r'"action=(\w+)')
-        | find_in_source(r'LimitOverrideWarning\(\s*"(\w+)"', "operations/*.py")
-        | {IMPOSSIBLE_TENANT}
+    actions = find_in_source(r'"action=(\w+)') | find_in_source(
+        r'LimitOverrideWarning\(\s*"(\w+)"', "operations/*.py"
     )
 
     assert documented_ids("Log lines") == sorted(f"action={action}" for action in actions)

@@ -246,9 +246,22 @@ def test_the_thumbnail_of_a_deleted_photo_is_cancelled(import_code):
     assert run_jobs()[-1].result.state is JobState.CANCELLED
 
 
+def test_a_failed_receipt_is_sent_again(import_code, mailer):
+    shop = import_code(example("failures", "Thank you for your order."))
+    shop.send_receipt.enqueue("ana@example.com")
+
+    with patch("django.core.mail.EmailMessage.send", side_effect=[ConnectionError, 1]) as send:
+        runs = run_jobs(until=DAY, raise_errors=False)
+
+    assert (send.call_count, runs[-1].result.state) == (2, JobState.SUCCEEDED)
+
+
 def test_a_failed_offer_is_not_sent_again_and_its_retry_is_counted(import_code, mailer, request):
     shop = import_code(
-        example("failures", "def send_offer"), example("hooks", "def count_retry"), metrics=Mock()
+        example("failures", "def send_offer"),
+        example("hooks", "def count_retry"),
+        metrics=Mock(),
+        send_mail=send_mail,
     )
     request.addfinalizer(lambda: job_retrying.disconnect(shop.count_retry))
     shop.send_offer.enqueue("ana@example.com")
@@ -349,7 +362,7 @@ def book():
 """
 
 
-def test_the_callback_of_an_atomic_job_runs_without_the_hooks_language(import_code, settings):
+def test_the_callback_of_an_atomic_job_runs_with_the_hooks_language(import_code, settings):
     shop = import_code(example("hooks", "def in_language"), ATOMIC_HANDLER_WITH_CALLBACK, languages=[])
     hooks = {"ON_ENQUEUE": "headers", "AROUND": "in_language"}
     settings.BACKWAVE = {key: [f"{shop.__name__}.{name}"] for key, name in hooks.items()}
@@ -358,4 +371,4 @@ def test_the_callback_of_an_atomic_job_runs_without_the_hooks_language(import_co
 
     run_jobs()
 
-    assert shop.languages == ["de", settings.LANGUAGE_CODE]
+    assert shop.languages == ["de", "de"]

@@ -24,6 +24,7 @@ from django_backwave import (
 )
 from django_backwave.amqp import on_message, publish, publish_many, receivers
 from django_backwave.client.backend import BackWaveBackend
+from django_backwave.exceptions import CannotWait
 from django_backwave.models import Job
 from django_backwave.testing import (
     RunError,
@@ -54,11 +55,6 @@ def _clear_recorded_calls():
 def runs():
     with run_jobs_immediately() as runs:
         yield runs
-
-
-@pytest.fixture
-def low_attempt_limit(monkeypatch):
-    monkeypatch.setattr("django_backwave.testing.inline_worker.DEFAULT_ATTEMPT_LIMIT", 3)
 
 
 # What starts a run.
@@ -325,19 +321,98 @@ def test_a_handlers_enqueues_run_after_it(runs):
     assert [run.result.args for run in runs] == [[2], [1], [0]]
 
 
-def test_a_job_that_enqueues_itself_forever_raises_run_error(runs, low_attempt_limit):
-    with pytest.raises(RunError, match=r"4 of the attempts were of tests\.testing\.handlers\.forever"):
+@pytest.fixture
+def low_limits(monkeypatch):
+    monkeypatch.setattr("django_backwave.testing.inline_worker.DEFAULT_ATTEMPT_LIMIT", 3)
+    monkeypatch.setattr("django_backwave.testing.immediate_chains.MAX_CHAIN_LENGTH", 5)
+    monkeypatch.setattr("django_backwave.testing.immediate_chains.MAX_RECURSIVE_JOBS", 8)
+
+
+def test_an_endless_chain_raises_run_error_from_the_enqueue(runs, low_limits):
+    with pytest.raises(RunError, match=r"handlers\.forever ends a chain of 6 attempts"):
         handlers.forever.enqueue()
 
 
-def test_the_tests_own_jobs_do_not_count_towards_the_attempt_limit(runs, low_attempt_limit):
+@job
+def ping():
+    enqueue_many(pong, [((), {})] * 3)
+
+
+@job
+def pong():
+    enqueue_many(ping, [((), {})] * 3)
+
+
+def test_an_endless_chain_that_branches_is_stopped_while_it_is_short(runs, low_limits):
+    with pytest.raises(RunError, match="ping is part of a recursion that has made 9 jobs"):
+        ping.enqueue()
+
+    assert len(runs) == 1 + 3 + 3
+
+
+@job
+def fan_out(count, sequence=None):
+    for number in range(count):
+        note.using(sequence=sequence).enqueue(number)
+
+
+@pytest.mark.parametrize("sequence", [None, "order:7"])
+def test_a_handler_may_enqueue_any_number_of_jobs(runs, low_limits, sequence):
+    fan_out.enqueue(10, sequence)
+
+    assert seen == list(range(10))
+
+
+@job
+def split(parts):
+    enqueue_many(split, [((0,), {})] * parts)
+
+
+def test_a_handler_may_split_its_work_into_jobs_of_its_own_name(runs, low_limits):
+    split.enqueue(10)
+
+    assert len(runs) == 11
+
+
+def test_the_test_may_enqueue_any_number_of_jobs(runs, low_limits):
     with transaction.atomic():
-        enqueue_many(note, [((number,), {}) for number in range(5)])
+        enqueue_many(note, [((number,), {}) for number in range(10)])
         operations.cancel_matching(queue="default")
     operations.requeue_matching(state=JobState.CANCELLED)
-    enqueue_many(note, [((number,), {}) for number in range(5)])
+    enqueue_many(note, [((number,), {}) for number in range(10)])
 
-    assert len(seen) == 10
+    assert len(seen) == 20
+
+
+@job
+def wait_for_another_job():
+    note.enqueue(7).wait()
+
+
+@job
+async def await_another_job():
+    await (await note.aenqueue(7)).await_()
+
+
+@in_both_kinds_of_test
+@pytest.mark.parametrize("waiting", [wait_for_another_job, await_another_job], ids=["sync", "async"])
+def test_a_handlers_endless_wait_is_refused(waiting, kind):
+    with pytest.raises(CannotWait, match="no other job while a handler runs"), run_jobs_immediately():
+        waiting.enqueue()
+
+
+current_request = threading.local()
+
+
+@job
+def read_thread_local():
+    return current_request.user
+
+
+def test_a_job_sees_its_callers_thread_locals(runs):
+    current_request.user = "ada"
+
+    assert read_thread_local.enqueue().output == "ada"
 
 
 def test_a_delayed_job_waits_for_run_jobs(runs):
@@ -350,13 +425,58 @@ def test_a_delayed_job_waits_for_run_jobs(runs):
     assert seen == ["now", "later"]
 
 
-def test_a_handlers_error_is_recorded_and_then_raised(runs):
-    with pytest.raises(ValueError, match="no stock"), transaction.atomic():
-        result = fail.enqueue()
+def test_a_handlers_error_is_recorded_and_raised_at_the_end_of_the_block():
+    with pytest.raises(ValueError, match="no stock"), run_jobs_immediately() as runs:
+        with suppress(Exception), transaction.atomic():
+            result = fail.enqueue()
+            note.enqueue("next job")
+        seen.append("caller")
 
-    assert [run.outcome for run in runs] == ["failed"]
+    assert seen == ["next job", "caller"]
+    assert [run.outcome for run in runs] == ["failed", "succeeded"]
     assert result.errors[0].exception_class is ValueError
-    assert Job.objects.get().state == JobState.READY
+    assert Job.objects.get(pk=result.id).state == JobState.READY
+
+
+def test_a_handlers_error_fails_a_decorated_test_that_has_passed():
+    @run_jobs_immediately()
+    def passing_test():
+        fail.enqueue()
+        seen.append("passed")
+
+    with pytest.raises(ValueError, match="no stock"):
+        passing_test()
+
+    assert seen == ["passed"]
+
+
+def test_a_handlers_error_is_not_hidden_by_the_blocks_own():
+    with pytest.raises(ValueError, match="no stock") as caught, run_jobs_immediately():
+        fail.enqueue()
+        raise KeyError
+
+    assert type(caught.value.__context__) is KeyError
+
+
+def test_errors_of_one_class_are_raised_as_the_first():
+    with pytest.raises(ValueError, match=r"first\n2 attempts have failed.*second"), run_jobs_immediately():
+        fail.enqueue("first")
+        fail.enqueue("second")
+
+
+def test_errors_of_several_classes_are_raised_as_a_group():
+    with pytest.RaisesGroup(ValueError, OperationalError), run_jobs_immediately():
+        fail.enqueue()
+        lose_another_connection.enqueue()
+
+
+def test_a_keyboard_interrupt_in_a_handler_ends_the_test_at_once():
+    with pytest.raises(KeyboardInterrupt), run_jobs_immediately():
+        fail.enqueue()
+        handlers.interrupted.enqueue()
+        seen.append("caller")
+
+    assert seen == []
 
 
 def test_without_raise_errors_a_handlers_error_is_only_recorded():
@@ -372,8 +492,8 @@ def lose_another_connection():
 
 
 @with_real_commits
-def test_a_handlers_database_error_is_not_taken_for_a_failed_commit(runs):
-    with pytest.raises(OperationalError) as caught, atomic():
+def test_a_handlers_database_error_is_not_taken_for_a_failed_commit():
+    with pytest.raises(OperationalError) as caught, run_jobs_immediately(), atomic():
         lose_another_connection.enqueue()
 
     assert not hasattr(caught.value, "disposition")

@@ -1,6 +1,7 @@
 """One line turns the immediate mode on for a project's whole suite, under pytest and `manage.py test`."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -105,7 +106,7 @@ class ExemptBySecondBase(SetUpWithoutSuper, Exempt):
 
 class WithCommits(TransactionTestCase):
     def test_error(self):
-        with self.assertRaises(ValueError):
+        with self.assertRaises(ValueError), run_jobs_immediately():
             fail.enqueue()
 
 class WithoutDatabase(SimpleTestCase):
@@ -177,6 +178,75 @@ class Second(First):
     pass
 """
 
+CRASHING_JOBS = """
+from contextlib import suppress
+from django.test import TestCase
+from django_backwave.models import Job
+from django_backwave.testing import run_jobs_immediately
+from shop.jobs import fail
+
+def crash_unnoticed():
+    with suppress(Exception):
+        fail.enqueue()
+
+{decorator}
+class CrashInSetUpTestData(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        crash_unnoticed()
+
+    def test_never_runs(self):
+        print("the class was set up")
+
+    test_never_runs_either = test_never_runs
+
+{decorator}
+class CrashInTests(TestCase):
+    def test_1_crash(self):
+        crash_unnoticed()
+
+    def test_2_healthy(self):
+        self.assertFalse(Job.objects.exists())
+
+    def test_3_crash_in_cleanup(self):
+        self.addCleanup(crash_unnoticed)
+"""
+FAILING_SET_UPS = """
+from django.test import TestCase, TransactionTestCase
+from shop.jobs import fail
+
+def miss_the_work_of_a_crashed_job():
+    fail.enqueue()
+    raise LookupError
+
+class A_Crash(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        miss_the_work_of_a_crashed_job()
+
+    def test(self): ...
+
+class B_Healthy(TestCase):
+    def test(self): ...
+
+class C_Crash(TransactionTestCase):
+    @classmethod
+    def setUpClass(cls):
+        miss_the_work_of_a_crashed_job()
+
+    def test(self): ...
+
+class D_Healthy(TransactionTestCase):
+    def test(self): ...
+"""
+CRASHING_FUNCTIONS = """
+def test_crash(db):
+    crash_unnoticed()
+
+def test_healthy(db):
+    pass
+"""
+
 
 @pytest.fixture
 def project(tmp_path):
@@ -197,12 +267,12 @@ def project(tmp_path):
     return tmp_path
 
 
-def run_python(project, *arguments, start_method="spawn"):
+def run_python(project, *arguments, start_method="spawn", status=0):
     variables = {"PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "settings", "START_METHOD": start_method}
     done = subprocess.run(
         [sys.executable, *arguments], cwd=project, env=os.environ | variables, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == status, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
@@ -235,3 +305,56 @@ def test_a_decorated_pytest_class_begins_after_the_migrations(project):
     (project / "shop" / "test_functions.py").write_text(PYTEST_TESTS)
 
     assert "1 passed" in run_python(project, "-m", "pytest", "-q", "-W", "error", "-k", "TestImmediateAgain")
+
+
+@pytest.mark.parametrize(
+    ("decorator", "options"),
+    [("", []), ("@run_jobs_immediately()", ["--testrunner=django.test.runner.DiscoverRunner"])],
+    ids=["runner", "decorator"],
+)
+def test_a_crashed_job_fails_its_own_test_or_class(project, decorator, options):
+    (project / "shop" / "test_cases.py").write_text(CRASHING_JOBS.format(decorator=decorator))
+
+    output = run_python(project, "manage.py", "test", *options, status=1)
+
+    assert re.findall(r"^ERROR: (\w+)", output, re.MULTILINE) == [
+        "setUpClass",
+        "test_1_crash",
+        "test_3_crash_in_cleanup",
+    ]
+    assert "Ran 3 tests" in output
+
+
+def test_the_job_errors_of_a_failed_set_up_fail_no_other_class(project):
+    (project / "shop" / "test_cases.py").write_text(FAILING_SET_UPS)
+
+    output = run_python(project, "manage.py", "test", status=1)
+
+    failed_classes = set(re.findall(r"^ERROR: \w+ \(shop\.test_cases\.(\w+)", output, re.MULTILINE))
+    assert failed_classes == {"A_Crash", "C_Crash"}
+    assert "errors=4" in output  # each set-up's own, and its job's
+
+
+def test_a_crashed_job_fails_a_parallel_run(project):
+    (project / "shop" / "test_cases.py").write_text(CRASHING_JOBS.format(decorator=""))
+
+    output = run_python(project, "manage.py", "test", "--parallel=2", "-k=crash", "-k=never", status=1)
+
+    assert "no stock" in output
+
+
+@pytest.mark.parametrize("decorator", ["", "@run_jobs_immediately()"], ids=["fixture", "decorator"])
+def test_a_crashed_job_fails_its_own_test_or_class_under_pytest(project, decorator):
+    tests = CRASHING_JOBS.format(decorator=decorator) + CRASHING_FUNCTIONS
+    (project / "shop" / "test_cases.py").write_text(tests)
+
+    output = run_python(project, "-m", "pytest", "-q", status=1)
+
+    assert sorted(re.findall(r"^(FAILED|ERROR) \S+::(\w+)", output, re.MULTILINE)) == [
+        ("ERROR", "test_never_runs"),
+        ("ERROR", "test_never_runs_either"),
+        ("FAILED", "test_1_crash"),
+        ("FAILED", "test_3_crash_in_cleanup"),
+        ("FAILED", "test_crash"),
+    ]
+    assert "2 passed" in output

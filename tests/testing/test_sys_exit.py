@@ -1,4 +1,4 @@
-"""A handler that calls a command which ends in `sys.exit(0)` has succeeded, in each kind of job."""
+"""A handler that calls a command which ends in `sys.exit(0)` succeeds, unless that leaves atomic work."""
 
 import sys
 
@@ -26,18 +26,6 @@ def plain():
     command()
 
 
-@job(atomic=True)
-def atomic():
-    command()
-
-
-@job(takes_context=True)
-def in_atomic_block(context):
-    with context.atomic():
-        command()
-    command("after the exit")
-
-
 @job
 async def on_loop():
     await async_command()
@@ -49,16 +37,15 @@ def after_a_step(context):
     command()
 
 
-@job(takes_context=True, steps=["plain", "atomic", "async"])
+@job(takes_context=True, steps=["plain", "async"])
 def in_steps(context):
     context.step("plain", command, "plain")
-    context.step("atomic", command, "atomic", atomic=True)
     context.step("async", async_command, "async")
 
 
 @pytest.mark.parametrize(
     ("task", "rows"),
-    [(plain, 1), (atomic, 1), (in_atomic_block, 1), (on_loop, 1), (after_a_step, 1), (in_steps, 3)],
+    [(plain, 1), (on_loop, 1), (after_a_step, 1), (in_steps, 2)],
 )
 def test_handler_calling_sys_exit_0_succeeds_and_keeps_its_writes(task, rows):
     result = task.enqueue()
@@ -135,39 +122,16 @@ def exits_in_atomic_step(context, status):
     context.step("debit", debit_and_exit, status, atomic=True)
 
 
-@job(takes_context=True, steps=["debit"])
-def exits_outside_transactions(context, status):
-    context.step("debit", debit_and_exit, status)
-    sys.exit(status)
+@pytest.mark.parametrize("status", [None, 0])
+@pytest.mark.parametrize("task", [exits_in_atomic_job, exits_in_atomic_block, exits_in_atomic_step])
+def test_an_exit_from_atomic_work_rolls_back_and_is_not_retried(task, status):
+    result = task.enqueue(status)
 
+    run_jobs(raise_errors=False)
 
-EXITING_IN_A_TRANSACTION = [exits_in_atomic_job, exits_in_atomic_block, exits_in_atomic_step]
-
-
-@pytest.mark.parametrize("task", EXITING_IN_A_TRANSACTION)
-def test_an_exit_without_a_status_commits_and_logs_one_warning_per_handler(task, caplog):
-    task.enqueue(None)
-    task.enqueue(None)
-
-    run_jobs()
-
-    [warning] = [line for line in caplog.messages if "kind=exit_without_status" in line]
-    assert task.job_name in warning
-    assert "retry_on or give_up_on" in warning
-    assert Entry.objects.count() == 2
-
-
-@pytest.mark.parametrize(
-    ("task", "status"),
-    [*((task, 0) for task in EXITING_IN_A_TRANSACTION), (exits_outside_transactions, None)],
-)
-def test_an_exit_with_a_status_or_outside_our_transactions_logs_no_warning(task, status, caplog):
-    task.enqueue(status)
-
-    run_jobs()
-
-    assert "likely_mistake" not in caplog.text
-    assert Entry.objects.count() == 1
+    result.refresh()
+    assert (result.state, Entry.objects.count()) == (JobState.DEAD_LETTERED, 0)
+    assert "return instead" in result.errors[-1].traceback
 
 
 @job(atomic=True, retry_on=(Exception, SystemExit))
@@ -175,11 +139,10 @@ def retries_after_an_exit():
     debit_and_exit(None)
 
 
-def test_the_advised_option_rolls_back_an_exit_without_a_status(caplog):
+def test_an_exit_from_atomic_work_is_retried_if_retry_on_lists_it():
     result = retries_after_an_exit.enqueue()
 
     run_jobs(raise_errors=False)
 
     result.refresh()
     assert (result.state, Entry.objects.count()) == (JobState.READY, 0)
-    assert "likely_mistake" not in caplog.text
