@@ -18,6 +18,7 @@ from benchmarks.harness import Harness
 from benchmarks.measures import (
     celery,
     connections,
+    consumer,
     coroutines,
     drain,
     enqueue,
@@ -168,6 +169,16 @@ def measure_loops(
     return loops.measure(harness, inserts=args.loop_inserts, rows=args.loop_rows, rounds=args.loop_rounds)
 
 
+def measure_consumer(
+    harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
+) -> list[dict[str, Any]]:
+    """Measure django_backwave, if there is a broker."""
+    if not server.is_reachable(args.rabbitmq_url):
+        harness.add_note("This was left out, because no broker answered at `--rabbitmq-url`")
+        return []
+    return consumer.measure(harness, args.rabbitmq_url, messages=args.messages, rounds=args.message_rounds)
+
+
 def measure_sequences(
     harness: Harness, _: Sequence[Contestant], args: argparse.Namespace
 ) -> list[dict[str, Any]]:
@@ -261,6 +272,7 @@ MEASURES: Mapping[str, Measure] = {
     "forks": measure_forks,
     "steps": measure_steps,
     "loops": measure_loops,
+    "consumer": measure_consumer,
     "sequences": measure_sequences,
     "arrival": measure_steady_latency,
     "mariadb": measure_mariadb,

@@ -47,7 +47,7 @@ def ratio(value: float | None, base: float | None) -> float | None:
 
 def format_rate(value: float | None) -> str:
     """Format jobs per second."""
-    return "–" if value is None else f"{value:,.0f}"
+    return "–" if value is None else f"{value:,.{1 if 0 < value < 1 else 0}f}"
 
 
 def format_number(value: float | None, unit: str = "", digits: int = 1) -> str:

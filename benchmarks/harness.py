@@ -9,7 +9,7 @@ import sqlite3
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from typing import Any
 import psycopg
 
 from benchmarks import environment, processes, server
-from benchmarks.contestants import Contestant
+from benchmarks.contestants import DEFAULTS_ENV, ORM_JOB_ENV, Contestant
 from benchmarks.paths import ROOT
 from benchmarks.proxy import Proxy
 from benchmarks.timestamps import JOB_COUNT_ENV, TIMESTAMPS_ENV, TimestampFile
@@ -151,7 +151,7 @@ class Harness:
             folder=folder,
             concurrency=self.concurrency,
         )
-        with self._with_service(sandbox):
+        with self._with_service(sandbox), self._with_accounts(sandbox):
             yield sandbox
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -186,9 +186,23 @@ class Harness:
         finally:
             self.databases.drop(name)
 
+    @contextmanager
+    def _with_accounts(self, sandbox: Sandbox) -> Iterator[None]:
+        """Create the rows for the job with queries. A queue in a broker gets a database for them."""
+        with ExitStack() as stack:
+            if ORM_JOB_ENV in sandbox.environment:
+                if sandbox.database_url is None:
+                    name = self.databases.create()
+                    stack.callback(self.databases.drop, name)
+                    self._use_database(sandbox, name)
+                    sandbox.server_pid = self.databases.pid()
+                script = ["-m", "benchmarks.apps.orm_job"]
+                processes.run_python(script, sandbox.environment, timeout=PREPARE_TIMEOUT)
+            yield
+
     def _template_database(self, sandbox: Sandbox) -> str:
         """Return a database with the contestant's tables, made once."""
-        key = f"{sandbox.contestant.name} {sandbox.contestant.app}"
+        key = f"{sandbox.contestant.name} {sandbox.contestant.app} {DEFAULTS_ENV in sandbox.environment}"
         known = self.databases.template(key)
         if known:
             return known

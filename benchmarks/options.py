@@ -14,7 +14,7 @@ MEASURES = {
     "arrivals": "what workers cost when jobs come one by one or not at all, with a network delay of 1 ms to "
     "PostgreSQL",
     "startup": "what the app costs a project that has merely installed it",
-    "drain": "how fast jobs that were enqueued beforehand are finished, with one and two workers",
+    "drain": "how fast jobs that were enqueued beforehand are finished, with each queue's defaults and tuned",
     "enqueue": "how fast jobs are enqueued, one by one and in bulk",
     "pickup": "how long a new job waits in an empty table until an idle worker starts it",
     "request": "what one enqueue costs in an open transaction, compared with an ORM insert and Celery's "
@@ -33,7 +33,8 @@ MEASURES = {
     "Celery's own worker",
     "steps": "what a step costs here and in django-absurd, what it costs to wake a job, and what sleeping "
     "jobs cost an idle worker",
-    "loops": "what a row of context.each() costs in CPU time and memory, compared with a hand-written loop",
+    "loops": "what a row of an atomic loop costs in time and memory, compared with a hand-written loop",
+    "consumer": "what a RabbitMQ message with one insert costs, compared with a hand-written consumer",
     "sequences": "how fast jobs are finished that must run in order, compared with procrastinate's locks",
     "arrival": "how long jobs wait when they arrive in a steady stream, compared with pgqueuer, with a "
     "network delay of 1 ms to the database",
@@ -78,8 +79,10 @@ SIZES = {
     "wakings": (50, 10, "jobs that are woken, for --steps"),
     "sleepers": (10_000, 200, "jobs that sleep, for --steps"),
     "loop-inserts": (10_000, 500, "rows of a loop with one insert per row, for --loops"),
-    "loop-rounds": (7, 1, "rounds of that loop"),
+    "loop-rounds": (5, 1, "rounds of that loop"),
     "loop-rows": (1_000_000, 5_000, "rows of the larger loop without work, for --loops"),
+    "messages": (5_000, 300, "messages of each run, for --consumer"),
+    "message-rounds": (5, 1, "rounds of those runs"),
     "sequence-jobs": (
         1_000,
         50,
@@ -118,6 +121,7 @@ SIZES_BY_MEASURE = {
     "forks": ("fork-tasks", "rounds"),
     "steps": ("step-jobs", "wakings", "sleepers", "idle-seconds", "rounds"),
     "loops": ("loop-inserts", "loop-rounds", "loop-rows"),
+    "consumer": ("messages", "message-rounds"),
     "sequences": ("concurrency", "sequence-jobs", "rounds"),
     "arrival": ("concurrency", "arrival-rate", "arrival-seconds", "rounds"),
     "mariadb": ("concurrency", "empty-jobs", "mariadb-jobs", "rounds"),
@@ -139,7 +143,7 @@ def build_parser() -> argparse.ArgumentParser:
         " The report and the raw results go to build/bench. See benchmarks/README.md.",
     )
     measures = parser.add_argument_group("measures")
-    measures.add_argument("--all", action="store_true", help="all of these; allow three hours")
+    measures.add_argument("--all", action="store_true", help="all of these; allow four hours")
     for name, text in MEASURES.items():
         measures.add_argument(f"--{name}", action="store_true", help=text)
     selection = parser.add_argument_group("what, and where")

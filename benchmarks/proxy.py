@@ -143,11 +143,20 @@ class Proxy:
                     continue
                 self.ports.append(server.getsockname()[1])
                 self._counters.append(counter := self._counter_class())
-                for way in ((client, server, counter), (server, client, None)):
-                    self._threads.append(
-                        thread := threading.Thread(target=self._forward, args=way, daemon=True)
-                    )
-                    thread.start()
+                thread = threading.Thread(target=self._serve, args=(client, server, counter), daemon=True)
+                self._threads.append(thread)
+                thread.start()
+
+    def _serve(self, client: socket.socket, server: socket.socket, counter: StatementCounter) -> None:
+        """Forward both ways, and then close the sockets.
+
+        On MariaDB each job connects anew, and `select` refuses descriptors from 1,024 on.
+        """
+        with client, server:
+            replies = threading.Thread(target=self._forward, args=(server, client, None), daemon=True)
+            replies.start()
+            self._forward(client, server, counter)
+            replies.join()
 
     def _forward(self, source: socket.socket, sink: socket.socket, counter: StatementCounter | None) -> None:
         """Forward each chunk after the delay, and keep reading in the meantime, as a network does."""

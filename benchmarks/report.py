@@ -19,6 +19,7 @@ from benchmarks.figures import markdown_table
 from benchmarks.measures import (
     celery,
     connections,
+    consumer,
     coroutines,
     drain,
     enqueue,
@@ -62,6 +63,7 @@ MODULES: dict[str, ModuleType] = {
     "forks": forks,
     "steps": steps,
     "loops": loops,
+    "consumer": consumer,
     "sequences": sequences,
     "arrival": steady_latency,
     "mariadb": job_overhead,
@@ -255,7 +257,7 @@ def publish() -> None:
     A published section also stays if the last run has no figures for one of its tables. It stays as a whole,
     because it states one date, machine and set of options for all its tables.
 
-    The contestants' tuning is not published: it is in the report.
+    The report's section *Contestants* is not published.
     """
     data = load_results()
     if not data["measures"]:

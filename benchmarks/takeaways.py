@@ -17,14 +17,15 @@ TAKEAWAYS = {
     "database.",
     "startup": "Each start of a web process, command or test run takes this extra time, even if it enqueues "
     "nothing.",
-    "drain": "These rates are the most that each queue can finish, so they matter only for a backlog of "
-    "very short jobs.",
+    "drain": "These rates matter only for a backlog of very short jobs.\n"
+    "The tuned table gives dramatiq one process for each worker, like ours, so it is slower there than "
+    "with its default of one for each core.",
     "enqueue": "To enqueue thousands of jobs, use `enqueue_many()`, which is many times faster than a loop.",
     "pickup": "With PostgreSQL's notifications a job starts within milliseconds, and without them it waits "
     "for the worker's next poll.",
     "request": "An enqueue with a key or `after=` slows your view about as much as saving a few rows.",
-    "work": "The queue adds up to a millisecond of CPU time to a plain job, and several times as much to "
-    "an atomic job, which needs a commit of its own.",
+    "work": "The queue adds less than a millisecond of CPU time to a plain job, and more to an atomic job, "
+    "which needs a commit of its own.",
     "features": "Workers can't take the jobs of a limit or a chain in large batches, but you notice the "
     "extra cost only if the jobs are very short.",
     "coroutines": "Django's async ORM runs each query in a thread, which costs more CPU time than asyncpg "
@@ -37,7 +38,13 @@ TAKEAWAYS = {
     "more memory with one slot, but much less with four.",
     "steps": "A plain step costs about as much as a query, and an atomic step over twice as much.\n"
     "A job with many steps takes longer to wake, and sleeping jobs cost almost nothing.",
-    "loops": "A loop's cost per row is small beside one query, and its memory doesn't grow with the table.",
+    "loops": "An atomic `each()` also reads each row and stores its position, so for a single insert it has "
+    "less than half the hand-written rate.\n"
+    "With an insert for each row, `each_batch()` costs little more than a hand-written loop.\n"
+    "No loop's memory grows with the table.",
+    "consumer": "A consumer also records each message's id and resets its session, which you notice with "
+    "short handlers.\n"
+    "With `batch=100` it is faster than the hand-written consumer.",
     "sequences": "One sequence runs one job at a time, so its rate is low however many workers you have, and "
     "many sequences run side by side.",
     "arrival": "Even in a steady, heavy stream of jobs, a job waits only milliseconds before it starts.",

@@ -33,6 +33,11 @@ def concurrency() -> int:
     return int(os.environ.get("BENCH_CONCURRENCY", "10"))
 
 
+def uses_defaults() -> bool:
+    """Return whether `--drain` wants the queue's default settings, and not its tuned ones."""
+    return "BENCH_DEFAULTS" in os.environ
+
+
 def is_reliable() -> bool:
     """Return whether `--failures` wants the queue's reliable setup, and not its defaults."""
     return bool(os.environ.get("BENCH_RELIABLE"))

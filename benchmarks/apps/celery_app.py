@@ -5,7 +5,7 @@ from __future__ import annotations
 from celery import Celery
 from redis import Redis
 
-from benchmarks.apps import broker_namespace, broker_url, tasks_per_child
+from benchmarks.apps import broker_namespace, broker_url, orm_job, tasks_per_child
 from benchmarks.timestamps import record_run
 
 QUEUE = broker_namespace()
@@ -25,6 +25,8 @@ if broker_url().startswith("redis"):
 @app.task(name="noop", shared=False)
 def noop(number: int) -> None:
     """Record that the job ran."""
+    if orm_job.ENABLED:
+        orm_job.increment_balance(number)
     record_run(number)
 
 

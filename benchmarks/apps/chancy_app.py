@@ -7,7 +7,7 @@ import logging
 
 from chancy import Chancy, Queue, Worker, job
 
-from benchmarks.apps import concurrency, database_url
+from benchmarks.apps import concurrency, database_url, orm_job, uses_defaults
 from benchmarks.timestamps import record_run
 
 chancy: Chancy | None = None
@@ -16,11 +16,15 @@ chancy: Chancy | None = None
 @job(queue="default")
 async def noop(*, number: int) -> None:
     """Record that the job ran."""
+    if orm_job.ENABLED:
+        await orm_job.aincrement_balance(number)
     record_run(number)
 
 
 def create_app() -> Chancy:
-    """Return an instance without its log lines for each job."""
+    """Return an instance. Tuned, it has no log lines for each job."""
+    if uses_defaults():
+        return Chancy(database_url())
     return Chancy(database_url(), log=logging.getLogger("chancy.quiet"))
 
 
@@ -39,6 +43,9 @@ async def disconnect() -> None:
 async def prepare() -> None:
     """Create the tables and the queue."""
     await chancy.migrate()
+    if uses_defaults():
+        await chancy.declare(Queue("default"))
+        return
     await chancy.declare(
         Queue(
             "default",

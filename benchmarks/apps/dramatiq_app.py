@@ -6,7 +6,7 @@ import dramatiq
 from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.brokers.redis import RedisBroker
 
-from benchmarks.apps import broker_namespace, broker_url
+from benchmarks.apps import broker_namespace, broker_url, orm_job
 from benchmarks.timestamps import record_run
 
 QUEUE = broker_namespace()
@@ -20,6 +20,8 @@ dramatiq.set_broker(broker)
 @dramatiq.actor(queue_name=QUEUE)
 def noop(number: int) -> None:
     """Record that the job ran."""
+    if orm_job.ENABLED:
+        orm_job.increment_balance(number)
     record_run(number)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from oban import Oban, worker
 from oban.schema import install
 
-from benchmarks.apps import database_url
+from benchmarks.apps import database_url, orm_job
 from benchmarks.timestamps import record_run
 
 pool = None
@@ -18,6 +18,8 @@ class Noop:
 
     async def process(self, job: object) -> None:
         """Record that the job ran."""
+        if orm_job.ENABLED:
+            await orm_job.aincrement_balance(job.args["number"])
         record_run(job.args["number"])
 
 

@@ -14,7 +14,7 @@ from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
 from benchmarks import low_rate_load
-from benchmarks.apps import BATCH_SIZE, database_url
+from benchmarks.apps import BATCH_SIZE, database_url, orm_job, uses_defaults
 from benchmarks.timestamps import record_run
 
 IS_LOW_RATE = low_rate_load.ENABLED_ENV in os.environ
@@ -58,12 +58,14 @@ async def run_worker() -> None:
 
     @queuer.entrypoint("noop")
     async def noop(job: Job) -> None:
+        if orm_job.ENABLED:
+            await orm_job.aincrement_balance(int(job.payload))
         record_run(int(job.payload))
         if IS_LOW_RATE:
             await asyncio.sleep(low_rate_load.job_duration(int(job.payload)))
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, queuer.qm.shutdown.set)
-    if IS_LOW_RATE:  # like `pgq run`, include the scheduler, which polls once a second
+    if IS_LOW_RATE or uses_defaults():  # like `pgq run`, include the scheduler, which polls once a second
         await queuer.run()
     else:
         await queuer.qm.run(batch_size=BATCH_SIZE)

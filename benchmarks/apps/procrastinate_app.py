@@ -9,7 +9,7 @@ from itertools import groupby
 from procrastinate import App, PsycopgConnector
 
 from benchmarks import low_rate_load
-from benchmarks.apps import database_url, sequence_length
+from benchmarks.apps import database_url, orm_job, sequence_length
 from benchmarks.timestamps import record_run
 
 IS_LOW_RATE = low_rate_load.ENABLED_ENV in os.environ
@@ -20,6 +20,8 @@ app = App(connector=PsycopgConnector(conninfo=database_url()))
 @app.task(name="noop")
 async def noop(number: int) -> None:
     """Record that the job ran."""
+    if orm_job.ENABLED:
+        await orm_job.aincrement_balance(number)
     record_run(number)
     if IS_LOW_RATE:
         await asyncio.sleep(low_rate_load.job_duration(number))

@@ -8,8 +8,11 @@ record of finished jobs, so their runs end at the last handler's timestamp.
 Over the same span it takes the CPU time of the workers with their children, and of all processes of
 the database server if that runs on this machine. A broker's is not taken.
 
-A short run would largely measure the workers' ramp-up. So a run that ends within `--drain-seconds` doesn't
-count, and is repeated with more jobs, which that contestant keeps for its later rounds.
+Each queue runs with its default settings and tuned: empty jobs with one and two workers, and jobs with two
+ORM queries with one. With django_backwave's log on, timing also waits for the last job's line.
+
+A short run would largely measure the workers' ramp-up. So the first round is repeated with more jobs until it
+lasts `--drain-seconds`. From then on every round counts, and a failed one counts as a rate of 0.
 
 The machine's speed changes from one second to the next. So django_backwave and pgqueuer, which are close, run
 next to each other for many more rounds than the others.
@@ -22,13 +25,13 @@ import time
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks import costs, cpu
-from benchmarks.contestants import BACKWAVE, Contestant
+from benchmarks.contestants import BACKWAVE, BY_NAME, DEFAULT_LOG_ENV, Contestant
 from benchmarks.environment import print_progress, summarize_error
 from benchmarks.figures import format_number, format_rate, format_ratio, markdown_table, median, ratio
-from benchmarks.harness import POLL_SECONDS, Harness, Sandbox, wait_at_gate, wait_for
+from benchmarks.harness import LOG_NAME, POLL_SECONDS, Harness, Sandbox, wait_at_gate, wait_for
 from benchmarks.measures.steady_latency import RIVAL
 from benchmarks.processes import Workers
 from benchmarks.timestamps import TimestampFile
@@ -40,8 +43,32 @@ SETTLE_TIMEOUT = 30.0
 #: A repeated run gets this many times the jobs that would just last long enough, as later runs may be faster.
 BACKLOG_MARGIN = 1.4
 BASELINE_NAME = "raw-psycopg"
-#: The environment variable that turns on the worker's default logging of each job.
-DEFAULT_LOG_ENV = "BENCH_DEFAULT_LOG"
+DEFAULTS, TUNED = "defaults", "tuned"
+EMPTY_JOB, ORM_JOB = "empty", "two ORM queries"
+#: What our worker's line about a job contains.
+JOB_LINE_MARKER = b"action=attempt_ended"
+
+
+class Variant(NamedTuple):
+    """One way to drain. The field names are also keys of a result."""
+
+    settings: str
+    job: str
+    processes: int
+
+    def apply_to(self, contestant: Contestant) -> Contestant | None:
+        """Return the contestant as it runs in this variant, or None if it takes no part."""
+        if contestant.defaults is None:  # no real queue, but the limit for tuned ones
+            return contestant if (self.settings, self.job) == (TUNED, EMPTY_JOB) else None
+        contestant = contestant.with_defaults() if self.settings == DEFAULTS else contestant
+        return contestant.with_orm_job() if self.job == ORM_JOB else contestant
+
+
+VARIANTS = tuple(
+    Variant(settings, job, processes)
+    for settings in (DEFAULTS, TUNED)
+    for job, processes in ((EMPTY_JOB, 1), (EMPTY_JOB, 2), (ORM_JOB, 1))
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,24 +91,28 @@ class DrainResult:
 def measure(
     harness: Harness, contestants: Sequence[Contestant], *, jobs: int, seconds: int, rounds: int, paired: int
 ) -> list[dict[str, Any]]:
-    """Drain with one and two workers, for at least ``seconds`` each, beginning with a backlog of ``jobs``.
+    """Drain in each variant, for at least ``seconds`` each, beginning with a backlog of ``jobs``.
 
     django_backwave and pgqueuer run ``paired`` rounds.
     """
     results = []
-    backlogs: dict[tuple[str, int], int] = {}
+    backlogs: dict[tuple[str, Variant], int] = {}
     for turn, lineup in enumerate(costs.plan_rounds(contestants, (BACKWAVE, RIVAL), rounds, paired)):
-        for processes in (1, 2):
-            for contestant in lineup:
-                # Two workers need at least the backlog that one has needed.
-                first = backlogs.get((contestant.name, 1), min(jobs, contestant.max_jobs or jobs))
-                backlog = backlogs.get((contestant.name, processes), first)
-                result = run_long_enough(harness, contestant, processes, backlog, seconds)
-                backlogs[contestant.name, processes] = result.get("jobs", backlog)
-                results.append({**result, "round": turn})
+        for variant in VARIANTS:
+            for contestant in filter(None, map(variant.apply_to, lineup)):
+                if backlog := backlogs.get((contestant.name, variant)):
+                    result = try_run(harness, contestant, variant.processes, backlog)
+                else:
+                    # Two workers need at least the backlog that one has needed.
+                    of_one = backlogs.get((contestant.name, variant._replace(processes=1)))
+                    backlog = of_one or min(jobs, contestant.max_jobs or jobs)
+                    result = run_long_enough(harness, contestant, variant.processes, backlog, seconds)
+                backlogs[contestant.name, variant] = next_backlog(result, seconds) or backlog
+                results.append({**result, **variant._asdict(), "round": turn})
                 description = result.get("error", f"{result.get('rate', 0):,.0f} jobs/s")
                 print_progress(
-                    f"  round {turn + 1}: {contestant.name}, {processes} process(es): {description}"
+                    f"  round {turn + 1}: {contestant.name}, {variant.settings}, {variant.job}, "
+                    f"{variant.processes} process(es): {description}"
                 )
     return results
 
@@ -95,7 +126,14 @@ def run_long_enough(
         if "error" in result or result["seconds"] >= seconds:
             return result
         print_progress(f"  {contestant.name}: {jobs:,} jobs took only {result['seconds']:.1f} s")
-        jobs = math.ceil(result["rate"] * seconds * BACKLOG_MARGIN / 1000) * 1000
+        jobs = next_backlog(result, seconds)
+
+
+def next_backlog(result: dict[str, Any], seconds: int) -> int | None:
+    """Return the jobs for the next run: more if this one was too short. None if it has failed."""
+    if "error" in result or result["seconds"] >= seconds:
+        return result.get("jobs")
+    return math.ceil(result["rate"] * seconds * BACKLOG_MARGIN / 100) * 100
 
 
 def try_run(harness: Harness, contestant: Contestant, processes: int, jobs: int) -> dict[str, Any]:
@@ -133,7 +171,7 @@ def run_once(
                 )
             last = timestamps.last_ran_at()
             end = wait_until_settled(sandbox, cursor) if contestant.unfinished_sql else last
-            if DEFAULT_LOG_ENV in sandbox.environment:
+            if DEFAULT_LOG_ENV in sandbox.environment and contestant.name.startswith(BACKWAVE.name):
                 end = wait_until_logged(sandbox, running, jobs)
             client, server, statements = (
                 None if then is None else (now - then) / jobs
@@ -176,7 +214,8 @@ def wait_for_workers(
     harness: Harness, sandbox: Sandbox, timestamps: TimestampFile, running: Workers, processes: int
 ) -> None:
     """Wait until all worker processes have reached the start gate."""
-    wanted = processes * (sandbox.concurrency if sandbox.contestant.forks else 1)
+    contestant = sandbox.contestant
+    wanted = processes * (contestant.fork_count or (sandbox.concurrency if contestant.forks else 1))
     came = wait_at_gate(sandbox, timestamps, running, wanted)
     if not came:
         raise TimeoutError(f"No worker took a job.\n{running.log_tail()}")
@@ -206,63 +245,88 @@ def wait_until_settled(sandbox: Sandbox, cursor: Any) -> int:
 
 def wait_until_logged(sandbox: Sandbox, running: Workers, jobs: int) -> int:
     """Wait until the log, which may lag, has a line for every job. Return the time in nanoseconds."""
+    lines, rest, read_at = 0, b"", 0
 
     def is_complete() -> bool:
-        log = sandbox.read_log()
-        if "action=notify_behind" in log:
-            raise RuntimeError("A round was left out, because the worker outran its log and dropped lines.")
-        return log.count("action=attempt_ended") >= jobs
+        nonlocal lines, rest, read_at
+        read_at = time.monotonic_ns()  # first, because reading and counting are the harness's time
+        whole, _, rest = (rest + log.read()).rpartition(b"\n")
+        lines += whole.count(JOB_LINE_MARKER)
+        return lines >= jobs
 
-    if not wait_for(is_complete, SETTLE_TIMEOUT, running):
-        raise TimeoutError(f"The log did not tell of each job within {SETTLE_TIMEOUT} s.")
-    return time.monotonic_ns()
+    with (sandbox.folder / LOG_NAME).open("rb") as log:
+        if not wait_for(is_complete, SETTLE_TIMEOUT, running):
+            raise TimeoutError(f"The log had lines for {lines} of {jobs} jobs after {SETTLE_TIMEOUT} s.")
+    return read_at
 
 
 def medians(results: Sequence[dict[str, Any]], key: str = "rate") -> dict[tuple[str, int], float]:
-    """Return the median of a number for each contestant and count of processes."""
+    """Return the median of a number for each contestant and count of processes. A failed run's rate is 0."""
     groups: dict[tuple[str, int], list[float]] = {}
     for result in results:
-        if key in result:
-            groups.setdefault((result["contestant"], result["processes"]), []).append(result[key])
+        if key in result or key == "rate":
+            groups.setdefault((result["contestant"], result["processes"]), []).append(result.get(key, 0.0))
     return {group: median(values) for group, values in groups.items()}
 
 
 def rate_ratios_to_rival(results: Sequence[dict[str, Any]], processes: int) -> list[float | None]:
-    """Return our rate as a multiple of pgqueuer's, for each round."""
+    """Return our rate as a multiple of pgqueuer's, for each round. It is 0 if either run has failed."""
     runs = [
         {**result, "case": result["contestant"]} for result in results if result["processes"] == processes
     ]
-    return costs.ratios_by_round(runs, BACKWAVE.name, RIVAL.name, costs.wall_clock_rate)
+    return [
+        each or 0.0 for each in costs.ratios_by_round(runs, BACKWAVE.name, RIVAL.name, costs.wall_clock_rate)
+    ]
 
 
 def render_section(results: Sequence[dict[str, Any]]) -> str:
-    """Render the table of rates, ratios to the baseline, memory, job counts and CPU time."""
-    found = medians(results)
-    client, server = medians(results, "client"), medians(results, "server")
+    """Render the drains with default settings, the tuned ones, and what was tuned."""
+    parts = [f"In *{ORM_JOB}*, one process runs jobs that read a row and save it. All other jobs are empty."]
+    if with_defaults := [result for result in results if result["settings"] == DEFAULTS]:
+        parts += ["### With each queue's defaults", render_tables(with_defaults)]
+    if tuned := [result for result in results if result["settings"] == TUNED]:
+        queues = [BY_NAME[name] for name in dict.fromkeys(result["contestant"] for result in tuned)]
+        rows = [(each.name, each.defaults.tuned) for each in queues if each.defaults]
+        parts += ["### Tuned", "For every queue, Django has `CONN_MAX_AGE=None` and logs only warnings."]
+        parts.append(markdown_table(("contestant", "what else was tuned"), rows).replace("---:", "---"))
+        parts.append(render_tables(tuned))
+    return "\n\n".join(parts)
+
+
+def render_tables(results: Sequence[dict[str, Any]]) -> str:
+    """Render the rates, memory, job counts and CPU time of one setup, and the ratios to pgqueuer."""
+    empty, orm = ([result for result in results if result["job"] == job] for job in (EMPTY_JOB, ORM_JOB))
+    found, with_queries = medians(empty), medians(orm)
+    client, server = medians(empty, "client"), medians(empty, "server")
+    baseline = found.get((BASELINE_NAME, 2))
     rows = []
     for name in dict.fromkeys(result["contestant"] for result in results):
         one, two = found.get((name, 1)), found.get((name, 2))
-        mine = [result for result in results if result["contestant"] == name and "rate" in result]
-        spread = [result["rate"] for result in mine if result["processes"] == 2]
+        mine = [result for result in empty if result["contestant"] == name]
+        spread = [result.get("rate", 0.0) for result in mine if result["processes"] == 2]
         rows.append(
             (
                 name,
                 format_rate(one),
                 format_rate(two),
                 f"{format_rate(min(spread))} … {format_rate(max(spread))}" if spread else "–",
-                format_ratio(ratio(two, found.get((BASELINE_NAME, 2)))),
-                format_number(median(peak for result in mine for peak in result["memory"]), digits=0),
-                format_rate(max((result["jobs"] for result in mine), default=None)),
+                format_rate(with_queries.get((name, 1))),
+                *([format_ratio(ratio(two, baseline))] if baseline else []),
+                format_number(median(peak for result in mine for peak in result.get("memory", ())), digits=0),
+                format_rate(max((result["jobs"] for result in mine if "jobs" in result), default=None)),
                 format_number(client.get((name, 1)), digits=0),
                 format_number(server.get((name, 1)), digits=0),
             )
         )
     head = (
-        *("contestant", "1 process", "2 processes", "lowest … highest", "of raw-psycopg", "MB per worker"),
-        "jobs",  # the largest backlog
+        *("contestant", "1 process", "2 processes", "lowest … highest", ORM_JOB),
+        *([f"of {BASELINE_NAME}"] if baseline else []),
+        *("MB per worker", "jobs"),  # the largest backlog
         *("worker, µs per job", "server, µs per job"),  # with one process
     )
-    shares = [rate_ratios_to_rival(results, processes) for processes in (1, 2)]
-    return markdown_table(head, rows) + costs.render_rate_ratios(
-        RIVAL.name, dict(zip(head[1:3], shares, strict=True))
-    )
+    shares = {
+        "1 process": rate_ratios_to_rival(empty, 1),
+        "2 processes": rate_ratios_to_rival(empty, 2),
+        ORM_JOB: rate_ratios_to_rival(orm, 1),
+    }
+    return markdown_table(head, rows) + costs.render_rate_ratios(RIVAL.name, shares)

@@ -28,6 +28,7 @@ from benchmarks.measures import drain
 BARE_LOOP, PLAIN = "bare loop", "plain job"
 BARE_ATOMIC_LOOP, ATOMIC = "bare loop in transactions", "atomic job"
 EMPTY, LOGGED = "empty jobs", "empty jobs with the default log"
+ROOT_LOGGED = "empty jobs with a root log handler at INFO"
 LIMITED, CHAIN = "empty jobs under a limit that never binds", "links of one chain"
 ON_POSTGRES = "empty jobs on PostgreSQL"
 
@@ -73,6 +74,7 @@ def feature_cases(*, empty: int, limited: int, links: int) -> list[Case]:
     return [
         Case(LOGGED, backwave_contestant("empty", **{drain.DEFAULT_LOG_ENV: "1"}), empty, EMPTY),
         Case(EMPTY, backwave_contestant("empty"), empty),
+        Case(ROOT_LOGGED, backwave_contestant("empty", **{drain.DEFAULT_LOG_ENV: "root"}), empty, EMPTY),
         Case(LIMITED, backwave_contestant("limited"), limited, EMPTY),
         Case(CHAIN, backwave_contestant("chain"), links),
     ]

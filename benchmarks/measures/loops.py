@@ -1,96 +1,130 @@
-"""`--loops`: what a row of an atomic `context.each()` costs, beside a hand-written keyset loop in a job.
+"""`--loops`: what a row of an atomic loop costs, beside a hand-written keyset loop in a job.
 
-Both commit up to 500 rows at a time, but the hand-written loop stores no position, so it can't resume.
-Each run has a new database and a new worker. The CPU time of worker and server is taken from the handler's
-start to the job's success, and the memory is the worker's peak.
+`each()` is compared with one `atomic()` for each row, and `each_batch()` with one for every 500 rows. The
+hand-written loops store no position, so they can't resume. Each run has a new database and a new worker.
+Time and CPU time are taken from the handler's start to its end, and the memory is the worker's peak.
 
-With one insert per row, the two loops alternate, and the ratio is the median of the rounds' ratios.
-Without any work, each loop runs once over a large table, and once over a tenth of it.
+With one insert per row, the loops alternate, and a ratio is the median of the rounds' ratios. "Snapshot"
+means that another session keeps one open, as `pg_dump` does. Without any work, each loop runs once over a
+large table. The listing of keys, which precedes a loop over UUIDs, also runs over a tenth of that.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks import costs
 from benchmarks.figures import format_number, format_rate, format_ratio_with_interval, markdown_table
 from benchmarks.harness import Harness, wait_for
 from benchmarks.measures import drain, job_overhead
 from benchmarks.measures.steps import try_run
-from benchmarks.seeding import JOB_TABLE
 
-EACH, HAND_WRITTEN = "each()", "hand-written"
-JOB_BY_LOOP = {EACH: "each_loop", HAND_WRITTEN: "keyset_loop"}
-INSERT, SMALL_TABLE, LARGE_TABLE = "one insert per row", "no work", "no work, ten times the rows"
-FILL_SQL = "INSERT INTO project_account SELECT n, 'somebody', 0 FROM generate_series(1, %s::integer) n"
-#: Between two queries for the job's end, which add to the server's CPU time.
-POLL_SECONDS = 0.25
+FILL_SQL = {
+    "integer": "INSERT INTO project_account SELECT n, 'somebody', 0 FROM generate_series(1, %s::integer) n",
+    "uuid": "INSERT INTO project_voucher SELECT gen_random_uuid() FROM generate_series(1, %s::integer)",
+}
 
 
-def case_name(loop: str, work: str) -> str:
-    """Return the name of one loop's run of a workload."""
-    return f"{loop}, {work}"
+class Case(NamedTuple):
+    """A job of `benchmarks.project.loops`, its conditions, and the name of the case to compare it with."""
+
+    name: str
+    job: str
+    baseline: str | None = None
+    keys: str = "integer"
+    work: str = "insert"
+    snapshot: bool = False
+
+
+BY_ROW, BY_PAGE = "atomic() for each row", "atomic() for 500 rows"
+INSERT_CASES = (
+    Case(BY_ROW, "row_by_row_loop"),
+    Case("each()", "each_loop", BY_ROW),
+    Case("each(), UUIDs", "each_loop", BY_ROW, keys="uuid"),
+    Case(f"{BY_ROW}, snapshot", "row_by_row_loop", snapshot=True),
+    Case("each(), snapshot", "each_loop", f"{BY_ROW}, snapshot", snapshot=True),
+    Case(BY_PAGE, "page_by_page_loop"),
+    Case("each_batch()", "each_batch_loop", BY_PAGE),
+    Case("each_batch(), snapshot", "each_batch_loop", BY_PAGE, snapshot=True),
+)
+SMALL_LISTING = Case("listing a tenth as many UUIDs", "listing_loop", keys="uuid", work="none")
+LARGE_CASES = (
+    Case(f"{BY_PAGE}, no work", "page_by_page_loop", work="none"),
+    Case("each_batch(), no work", "each_batch_loop", f"{BY_PAGE}, no work", work="none"),
+    Case("listing UUIDs", "listing_loop", keys="uuid", work="none"),
+)
 
 
 def measure(harness: Harness, *, inserts: int, rows: int, rounds: int) -> list[dict[str, Any]]:
-    """Run both loops with so many `inserts` in each round, and then over so many `rows` without work."""
-    loops = list(JOB_BY_LOOP)
-    workloads = ((INSERT, inserts, rounds), (SMALL_TABLE, max(1, rows // 10), 1), (LARGE_TABLE, rows, 1))
+    """Run the loops with so many `inserts` in each round, and then over so many `rows` without work."""
+    runs = [
+        (turn, case, inserts)
+        for turn in range(rounds)
+        for case in (reversed(INSERT_CASES) if turn % 2 else INSERT_CASES)
+    ]
+    runs += [*((0, case, rows) for case in LARGE_CASES), (0, SMALL_LISTING, max(1, rows // 10))]
     return [
-        {"round": turn} | try_run(harness, case_name(loop, work), run_loop, harness, loop, work, count)
-        for work, count, repeats in workloads
-        for turn, order in enumerate(costs.plan_rounds(loops, loops, repeats, repeats))
-        for loop in order
+        {"round": turn} | try_run(harness, case.name, run_loop, harness, case, count)
+        for turn, case, count in runs
     ]
 
 
-def run_loop(harness: Harness, loop: str, work: str, rows: int) -> dict[str, Any]:
-    """Return the µs of CPU time per row, and the worker's peak memory in MB."""
+def run_loop(harness: Harness, case: Case, rows: int) -> dict[str, Any]:
+    """Return the rows per second, the µs of CPU time per row, and the worker's peak memory in MB."""
     contestant = job_overhead.backwave_contestant(
-        JOB_BY_LOOP[loop], BENCH_LOOP_WORK="insert" if work == INSERT else "none"
+        case.job, BENCH_LOOP_WORK=case.work, BENCH_LOOP_KEYS=case.keys, BENCH_SNAPSHOT="1" * case.snapshot
     )
     with harness.sandbox(contestant) as sandbox, sandbox.connection() as connection:
-
-        def has_visited_all_rows() -> bool:
-            time.sleep(POLL_SECONDS)
-            [(output,)] = connection.execute(f"SELECT output::text FROM {JOB_TABLE}")
-            return output == str(rows)
-
         connection.execute("TRUNCATE project_account")
-        connection.execute(FILL_SQL, [rows])
-        timestamps = sandbox.create_timestamps(1)
+        connection.execute(FILL_SQL[case.keys], [rows])
+        timestamps = sandbox.create_timestamps(2)
         sandbox.run_client("enqueue_backlog", 1)
         sandbox.vacuum_and_analyze()
         with sandbox.run_workers(1) as running:
             drain.wait_for_workers(harness, sandbox, timestamps, running, 1)
             before = drain.sample_usage(sandbox, running)
-            timestamps.open_gate()
-            if not wait_for(has_visited_all_rows, drain.DRAIN_TIMEOUT, running):
+            began = timestamps.open_gate()
+            if not wait_for(timestamps.all_ran, drain.DRAIN_TIMEOUT, running):
                 raise TimeoutError(f"The loop has not finished {rows:,} rows.\n{running.log_tail()}")
             client, server, _ = (
                 None if then is None else (now - then) / rows
                 for then, now in zip(before, drain.sample_usage(sandbox, running), strict=True)
             )
             [(peak, _)] = running.memory_usage(timestamps.path)
-    return {"rows": rows, "client": client, "server": server, "peak": peak}
+        rate = rows / (timestamps.ran_at(1) - began) * 1e9
+        [(charges,)] = connection.execute("SELECT count(*) FROM project_charge")
+        if case.work == "insert" and charges != rows:
+            raise RuntimeError(f"The loop has inserted {charges:,} rows instead of {rows:,}.")
+    return {"rows": rows, "rate": rate, "client": client, "server": server, "peak": peak}
+
+
+def ratio_cells(results: Sequence[costs.Result], case: str, baseline: str | None) -> list[str]:
+    """Return a case's rate and its CPU time, each as a multiple of its baseline's."""
+    return [
+        format_ratio_with_interval(costs.ratios_by_round(results, case, baseline, figure))
+        if baseline
+        else "–"
+        for figure in (costs.wall_clock_rate, costs.total_cpu_time)
+    ]
+
+
+RATIO_HEADERS = ("of the hand-written rate", "of its CPU time")
 
 
 def render_section(results: Sequence[costs.Result]) -> str:
     """Render the results as a Markdown table."""
 
-    def row(loop: str, work: str) -> tuple[str, ...]:
-        case = case_name(loop, work)
-        ratios = costs.ratios_by_round(results, case, case_name(HAND_WRITTEN, work))
+    def row(case: Case) -> tuple[str, ...]:
         return (
-            case,
-            format_rate(costs.case_median(results, case, "rows")),
-            *(format_number(costs.case_median(results, case, key)) for key in ("client", "server", "peak")),
-            format_ratio_with_interval(ratios) if loop == EACH else "–",
+            case.name,
+            *(format_rate(costs.case_median(results, case.name, key)) for key in ("rows", "rate")),
+            *(
+                format_number(costs.case_median(results, case.name, key))
+                for key in ("client", "server", "peak")
+            ),
+            *ratio_cells(results, case.name, case.baseline),
         )
 
-    head = ("loop", "rows", *costs.COST_HEADERS[:2], "peak memory, MB", "of the hand-written CPU time")
-    return markdown_table(
-        head, [row(loop, work) for work in (INSERT, SMALL_TABLE, LARGE_TABLE) for loop in JOB_BY_LOOP]
-    )
+    head = ("loop", "rows", "per second", *costs.COST_HEADERS[:2], "peak memory, MB", *RATIO_HEADERS)
+    return markdown_table(head, [row(case) for case in (*INSERT_CASES, *LARGE_CASES, SMALL_LISTING)])

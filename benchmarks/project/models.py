@@ -26,8 +26,24 @@ class Charge(models.Model):
         return str(self.account_id)
 
 
+class Voucher(models.Model):
+    """A row whose key is no automatic integer, so that a loop first lists the keys."""
+
+    id = models.UUIDField(primary_key=True)
+
+    def __str__(self) -> str:
+        return str(self.pk)
+
+
 def increment_balance(number: int) -> None:
     """Read one row and write it; jobs that run at the same time have different rows."""
     account = Account.objects.get(pk=number % ACCOUNT_COUNT + 1)
     account.balance += 1
     account.save(update_fields=["balance"])
+
+
+async def aincrement_balance(number: int) -> None:
+    """Do the same with Django's async ORM."""
+    account = await Account.objects.aget(pk=number % ACCOUNT_COUNT + 1)
+    account.balance += 1
+    await account.asave(update_fields=["balance"])

@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 APP = os.environ.get("BENCH_APP", "django_backwave")
+USES_DEFAULTS = "BENCH_DEFAULTS" in os.environ
 BACKENDS = {
     "django_backwave": "django_backwave.BackWaveBackend",
     "django_tasks_db": "django_tasks_db.DatabaseBackend",
@@ -28,7 +29,7 @@ def database(url: str) -> dict[str, Any]:
             "OPTIONS": {
                 "transaction_mode": "IMMEDIATE",
                 "timeout": 20,
-                "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL;",
+                "init_command": "PRAGMA journal_mode=WAL;",
             },
         }
     return {
@@ -39,7 +40,7 @@ def database(url: str) -> dict[str, Any]:
         "HOST": parts.hostname or "",
         "PORT": str(parts.port or ""),
         # With Django's default of 0, some contestants would reconnect for every job.
-        "CONN_MAX_AGE": None,
+        "CONN_MAX_AGE": 0 if USES_DEFAULTS else None,
     }
 
 
@@ -56,7 +57,7 @@ DATABASES = {"default": database(os.environ.get("BENCH_DATABASE_URL", "sqlite://
 
 if APP == "django_absurd":  # it creates tables per queue, so keep the default QUEUES
     TASKS = {"default": {"BACKEND": BACKENDS[APP]}}
-if APP == "steady_queue":
+if APP == "steady_queue" and not USES_DEFAULTS:
     from steady_queue.configuration import Configuration
 
     threads = int(os.environ.get("BENCH_CONCURRENCY", "10"))
@@ -86,5 +87,7 @@ LOGGING = {
     "root": {"level": "WARNING", "handlers": ["console"]},
     "loggers": {name: {"level": "WARNING"} for name in ("django", "django.tasks", *BACKENDS)},
 }
-if "BENCH_DEFAULT_LOG" in os.environ:
+if os.environ.get("BENCH_DEFAULT_LOG") == "root":  # as many projects have it
+    LOGGING |= {"root": {"level": "INFO", "handlers": ["console"]}, "loggers": {}}
+elif "BENCH_DEFAULT_LOG" in os.environ:
     LOGGING = {}  # Django's default, with which the worker logs a line for each job

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import report
+from benchmarks.measures import drain
 from benchmarks.merge_reports import SETUP_TITLE, merge_sections
 from benchmarks.ratio_notes import RATIO_NOTES
 from benchmarks.run_facts import (
@@ -68,7 +69,7 @@ def save_last_run(**results: list[dict[str, object]]) -> None:
 
 def drain_results(*names: str) -> list[dict[str, object]]:
     run = {"round": 0, "rate": 5.0, "memory": [50.0], "jobs": 20}
-    return [run | {"contestant": name, "processes": processes} for name in names for processes in (1, 2)]
+    return [run | {"contestant": name} | variant._asdict() for name in names for variant in drain.VARIANTS]
 
 
 WORK_RESULTS = [{"case": "plain job", "floor": None, "round": 0, "rate": 5.0}]
@@ -79,7 +80,7 @@ WORK_RESULTS = [{"case": "plain job", "floor": None, "round": 0, "rate": 5.0}]
     [
         ("mariadb", []),
         ("mariadb", [{"case": "4 jobs", "floor": "bare loop", "round": 0, "error": "failed"}]),
-        ("drain", drain_results("django_backwave")),
+        ("drain", [each for each in drain_results("django_backwave") if each["settings"] == drain.TUNED]),
     ],
     ids=["no server", "every run failed", "one of two tables is missing"],
 )

@@ -60,6 +60,7 @@ from benchmarks.proxy import HOST, MysqlStatementCounter, PostgresStatementCount
 from benchmarks.timestamps import TimestampFile, TimestampRecorder
 from django_backwave.core.driver import driver
 from tests.support.optional_programs import require_program
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.rest
 
@@ -78,6 +79,8 @@ def make_drain_result(contestant: str, processes: int, rate: float) -> dict[str,
         "memory": [50.0],
         "jobs": 2000,
         "seconds": 2000 / rate,
+        "settings": drain.TUNED,
+        "job": drain.EMPTY_JOB,
     }
 
 
@@ -110,6 +113,13 @@ def test_paired_contestants_run_extra_rounds_and_alternate_going_first() -> None
     assert ["".join(each) for each in costs.plan_rounds("xa", "ab", 2, 4)] == ["xa", "xa"]
 
 
+@pytest.fixture
+def only_tuned_empty_drains(monkeypatch):
+    variants = [drain.Variant(drain.TUNED, drain.EMPTY_JOB, processes) for processes in (1, 2)]
+    monkeypatch.setattr(drain, "VARIANTS", variants)
+
+
+@pytest.mark.usefixtures("only_tuned_empty_drains")
 def test_drain_reports_the_per_round_ratio_to_pgqueuer_with_its_spread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -132,6 +142,7 @@ def test_drain_reports_the_per_round_ratio_to_pgqueuer_with_its_spread(
     assert "of pgqueuer's rate | 1.30 × (1.00 … 1.60) | 2.30 × (2.00 … 2.60) |" in text
 
 
+@pytest.mark.usefixtures("only_tuned_empty_drains")
 def test_drain_repeats_a_short_run_with_more_jobs_and_keeps_that_backlog(monkeypatch):
     rates, backlogs = {"oban": 20_000, "steady-queue": 200}, {"oban": [], "steady-queue": []}
 
@@ -150,6 +161,54 @@ def test_drain_repeats_a_short_run_with_more_jobs_and_keeps_that_backlog(monkeyp
     assert min(result["seconds"] for result in results) >= 3
     assert backlogs["oban"] == [10_000, 84_000, 84_000, 168_000, 84_000, 168_000]
     assert backlogs["steady-queue"] == [2_000] * 4
+
+
+def test_drain_counts_a_later_round_that_is_short_and_gives_the_next_more_jobs(monkeypatch):
+    rates = iter([1_000, 10_000, 10_000])
+
+    def run(_, contestant, processes, jobs):
+        rate = next(rates)
+        return make_drain_result(contestant.name, processes, rate) | {"jobs": jobs, "seconds": jobs / rate}
+
+    monkeypatch.setattr(drain, "try_run", run)
+    monkeypatch.setattr(drain, "VARIANTS", drain.VARIANTS[:1])
+
+    results = drain.measure(None, [contestants.BACKWAVE], jobs=4_000, seconds=3, rounds=3, paired=3)
+
+    assert [result["seconds"] for result in results] == [4.0, 0.4, 4.2]
+
+
+def test_drain_publishes_defaults_and_tuned_with_both_jobs_and_says_what_was_tuned(monkeypatch):
+    def run(_, contestant, processes, jobs):
+        rate = 200 if contestants.ORM_JOB_ENV in contestant.environment else 1_000 * processes
+        is_halved = contestant.name == "pgqueuer" and contestants.DEFAULTS_ENV in contestant.environment
+        return make_drain_result(contestant.name, processes, rate / 2 if is_halved else rate)
+
+    monkeypatch.setattr(drain, "try_run", run)
+    chosen = contestants.select_contestants(["django_backwave", "pgqueuer", "raw-psycopg"])
+
+    text = drain.render_section(drain.measure(None, chosen, jobs=1, seconds=0, rounds=1, paired=1))
+
+    defaults, tuned = text.split("### Tuned")
+    assert "| pgqueuer | 500 | 1,000 | 1,000 … 1,000 | 100 |" in defaults
+    assert "of pgqueuer's rate | 2.00 × | 2.00 × | 2.00 × |" in defaults
+    assert "raw-psycopg" not in defaults
+    assert "| pgqueuer | 1,000 | 2,000 | 2,000 … 2,000 | 200 | 1.00 × |" in tuned
+    assert "| pgqueuer | batches of 250 (default: 10); no scheduler |" in tuned
+
+
+def test_every_real_queue_has_default_settings():
+    without = [each.name for each in contestants.ALL_CONTESTANTS if each.worker and not each.defaults]
+
+    assert without == ["raw-psycopg", "raw-django"]
+
+
+def test_a_failed_round_counts_against_backwave_whichever_queue_has_failed():
+    ours = [make_drain_result("django_backwave", 1, 20.0) | {"round": turn} for turn in range(2)]
+    failed = {"contestant": "pgqueuer", "processes": 1, "error": "failed", "round": 1}
+    theirs = [make_drain_result("pgqueuer", 1, 10.0) | {"round": 0}, failed]
+
+    assert drain.rate_ratios_to_rival([*ours, *theirs], 1) == [2.0, 0.0]
 
 
 def test_drain_does_not_repeat_a_failed_run(monkeypatch):
@@ -206,11 +265,11 @@ def test_a_table_aligns_all_but_the_first_column() -> None:
     assert figures.markdown_table(("a", "b"), [("x", "1")]) == "| a | b |\n| --- | ---: |\n| x | 1 |"
 
 
-def test_a_drain_counts_the_median_of_its_rounds() -> None:
+def test_a_drain_counts_the_median_of_its_rounds_with_a_failed_one_as_zero() -> None:
     results = [make_drain_result("pgqueuer", 2, rate) for rate in (10.0, 30.0, 20.0)]
 
     assert drain.medians([*results, {"contestant": "pgqueuer", "processes": 2, "error": "failed"}]) == {
-        ("pgqueuer", 2): 20.0
+        ("pgqueuer", 2): 15.0
     }
     assert "| pgqueuer | – | 20 | 10 … 30 | – | 50 | 2,000 |" in drain.render_section(results)
 
@@ -1038,6 +1097,14 @@ def test_proxy_adds_half_its_delay_each_way_and_counts_only_client_statements() 
         assert [instant < began * 1e9 for instant in proxy.statement_times()] == [True]
         assert proxy.ports == [server.getpeername()[1]]
         assert proxy.url == f"postgres://me:word@{HOST}:{proxy.port}/shop"
+
+
+def test_proxy_closes_its_sockets_when_their_connection_ends() -> None:
+    with proxied_socket_pair("mysql") as (client, proxy, server):
+        client.close()
+        assert server.recv(1) == b""
+
+        wait_until(lambda: [each.fileno() for each in proxy._sockets] == [-1, -1])
 
 
 def test_proxy_calls_before_goodbye_before_forwarding_the_terminate_message() -> None:
