@@ -19,7 +19,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { database: sqlite, targets: test test-rest test-sentry-2 check docs }
+          - { database: sqlite, targets: test test-rest test-sentry-2 test-huey-2 check docs }
           - { database: postgres, targets: test test-rest } # The tests bring their own server.
           - { database: mysql, targets: test-rest, image: "mariadb:10.11" }
           - { database: mysql, targets: test-rest, image: "mariadb:lts" }

@@ -1,5 +1,6 @@
 """The handlers of the kept databases. Stored rows name them, so keep their names and parameters."""
 
+from datetime import date
 from decimal import Decimal
 
 from django.contrib.auth.models import Group
@@ -120,3 +121,24 @@ def gather(context, label):
 @job(queue_name="tenants")
 def report_tenant(label):
     return tenants.current()
+
+
+@job(queue_name="vouchers", takes_context=True, steps=["redeem"])
+def redeem_vouchers(context, label):
+    # Projects without tests.app import this module too.
+    from tests.app.models import Voucher
+
+    def redeem(vouchers):
+        notes = [voucher.note for voucher in vouchers]
+        once_per_list = step.using(queue_name="redeemed", key=context.idempotency_key())
+        once_per_list.enqueue(" and ".join(notes))
+        if "forged voucher" in notes:
+            raise GiveUp("no use")
+
+    return context.each_batch("redeem", Voucher.objects.all(), redeem, batch_size=2)
+
+
+@job(queue_name="prices", takes_context=True, steps=["prices", "published"])
+def publish_prices(context, label):
+    prices = context.step("prices", lambda: {7: (Decimal("9.90"), date(2026, 3, 1))})
+    return repr([prices, context.receive("published", timeout=1800)])

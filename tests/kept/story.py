@@ -7,7 +7,9 @@ first argument is a label, by which tests find it.
 from base64 import urlsafe_b64encode
 from contextlib import suppress
 from datetime import date, datetime, timedelta
+from decimal import Decimal
 from unittest import mock
+from uuid import UUID
 
 from django.conf import settings
 from django.contrib.auth.models import Group, User
@@ -17,8 +19,13 @@ from django.test import override_settings
 import django_backwave
 from django_backwave import operations, testing
 from django_backwave.base import tenants
+from django_backwave.core.outcome import Succeeded
+from django_backwave.core.protocol import Report
+from django_backwave.store.common import permits
+from django_backwave.store.common.settlements import build_settlement
 from django_backwave.store.running import heartbeat
 from django_backwave.testing import inline_worker, run_jobs
+from tests.app.models import Voucher
 from tests.kept import handlers
 from tests.kept.handlers import refuse, step
 
@@ -51,6 +58,9 @@ def write_rows(clock):
         _store_an_escaped_output()
         _wait_for_parts()
         _store_a_tenants_job_and_schedule(clock)
+        _fail_in_the_middle_of_a_key_list()
+        _record_values_without_declared_types()
+        _a_worker_dies_after_a_strict_commit(clock)
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]})
         _a_deletion_and_a_replacement()
 
@@ -73,6 +83,12 @@ def make_teams(count):
     """Make the rows that the story's loop visits."""
     for number in range(1, count + 1):
         Group.objects.create(pk=8000 + number, name=f"team {number}")
+
+
+def make_vouchers(*numbers):
+    """Make the rows that the story's loop over UUIDs visits."""
+    for number in numbers:
+        Voucher.objects.create(pk=UUID(int=number), note=f"voucher {number}")
 
 
 def use_encryption_key():
@@ -202,6 +218,42 @@ def _store_a_tenants_job_and_schedule(clock):
         )
 
 
+def _fail_in_the_middle_of_a_key_list():
+    make_vouchers(10, 20, 30, 40, 50)
+    Voucher.objects.filter(note="voucher 40").update(note="forged voucher")
+    handlers.redeem_vouchers.enqueue("failed list")
+    run_jobs(queue="vouchers", raise_errors=False)
+
+
+def _record_values_without_declared_types():
+    waiting = handlers.publish_prices.enqueue("exact values")
+    run_jobs(queue="prices")
+    django_backwave.send_event(waiting, "published", Decimal("0.10"))
+
+
+def _a_worker_dies_after_a_strict_commit(clock):
+    """Leave a job running whose success is only in its permit."""
+
+    def commit_and_die(claimed):
+        with transaction.atomic():
+            permit_id, _ = permits.grant(claimed.key, worker=WORKER, using="default")
+        permit = permits.Permit(permit_id, claimed.key, lambda: clock.now + HOUR)
+        report = Report(
+            claimed, Succeeded('"from the permit"'), jitter=0, started_after=0, tags=(("", "paid"),)
+        )
+        assert permits.use_for_success(permit, build_settlement(report, unroutable_grace=0), using="default")
+        raise SystemExit
+
+    step.using(queue_name="deposits").enqueue("committed")
+    _run_until_the_worker_dies("deposits", attempt=commit_and_die)
+
+
+def _run_until_the_worker_dies(queue, *, attempt):
+    """Claim a job, and replace its attempt with something that raises SystemExit."""
+    with mock.patch.object(inline_worker._InlineWorker, "attempt", side_effect=attempt), suppress(SystemExit):
+        run_jobs(queue=queue)
+
+
 def _schedules(clock):
     from django_backwave import schedules
 
@@ -259,11 +311,7 @@ def _tally(clock):
 def _a_worker_dies(clock, declared):
     """Leave a job running and a worker's row, as a worker does that is killed."""
     step.using(queue_name="mail").enqueue("running")
-    with (
-        mock.patch.object(inline_worker._InlineWorker, "attempt", side_effect=SystemExit),
-        suppress(SystemExit),
-    ):
-        run_jobs(queue="mail")
+    _run_until_the_worker_dies("mail", attempt=SystemExit)
     heartbeat.register_worker(
         name=WORKER,
         host="shop-1",

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_backwave import JobState, first_time, operations, send_event, why
 from django_backwave.base import tenants
@@ -22,6 +22,7 @@ from tests.kept.handlers import (
     invoice,
     log_in,
     process,
+    publish_prices,
     quote,
     report_tenant,
     reset,
@@ -40,10 +41,14 @@ EXTRA_ON = {
     "0.7.0": ("mysql",),
     "1.0.0": ("mysql",),
     "1.1.0": ("mysql",),
+    "1.2.0": ("mysql",),
 }
 
 #: These have no tenants, parts or bounded schedules.
 RELEASES_BEFORE_1_1 = [release for release in RELEASES if release.startswith(("0.", "1.0."))]
+
+#: These have no lists of keys and no permits, and a step's result keeps only its declared types.
+RELEASES_BEFORE_2_0 = [release for release in RELEASES if release.startswith(("0.", "1."))]
 
 #: The jobs that do not succeed in the end, by label.
 OTHER_ENDS = {
@@ -61,6 +66,7 @@ OTHER_ENDS = {
     "left its sequence": JobState.CANCELLED,
     "behind a dead head": JobState.WAITING,
     "failed loop": JobState.DEAD_LETTERED,
+    "failed list": JobState.DEAD_LETTERED,
 }
 
 
@@ -91,7 +97,7 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             send_event(jobs_by_label()["waits"].pk, "approved", {"by": "ben"})
         if release not in ("0.1.0", "0.2.0", "0.3.0"):
             newer_keys_hold()
-            newer_steps_go_on()
+            newer_steps_go_on(release)
         if release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0"):
             assert "secret" not in jobs_by_label()
             assert not reset.enqueue("twice", 7).created
@@ -131,6 +137,9 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
         assert_escaped_output_is_decoded(release)
         assert_job_gets_its_parts_in_order(release)
         assert_tenant_keeps_its_key_and_bounded_schedule(release)
+        assert_loop_repeats_its_list_and_visits_only_listed_rows(release)
+        assert_recorded_values_keep_their_types(release)
+        assert_success_is_recovered_from_the_permit(release)
 
 
 def read_whole(release):
@@ -162,10 +171,11 @@ def newer_keys_hold():
     ]
 
 
-def newer_steps_go_on():
+def newer_steps_go_on(release):
     waiting, refused = (jobs_by_label()[label].pk for label in ("open quote", "refused quote"))
     kinds = Mark.objects.filter(job_id=refused).values_list("name", "kind")
-    assert dict(kinds) == {"/price": "step+", "/yes": "receive+", "/filed": "receive"}
+    suffix = "+" if release in RELEASES_BEFORE_2_0 else ""
+    assert dict(kinds) == {"/price": f"step{suffix}", "/yes": f"receive{suffix}", "/filed": "receive"}
 
     send_event(waiting, "no", "ben")  # not the event that names the step
     run_jobs(queue="billing")
@@ -251,3 +261,35 @@ def assert_tenant_keeps_its_key_and_bounded_schedule(release):
         (datetime(2026, 3, 16, 8, tzinfo=UTC), "acme"),
         (datetime(2026, 3, 30, 7, tzinfo=UTC), "acme"),  # summer time has begun
     ]
+
+
+def assert_loop_repeats_its_list_and_visits_only_listed_rows(release):
+    if release in RELEASES_BEFORE_2_0:
+        return
+    # 30 has left the list that failed, and 35 and 60 are newer than the loop.
+    story.make_vouchers(10, 20, 35, 40, 50, 60)
+    operations.requeue([jobs_by_label()["failed list"].pk])
+
+    assert [run.result.output for run in run_jobs(queue="vouchers")] == [4]
+    # The repeated list has kept its idempotency key, so it enqueues nothing.
+    assert [run.result.output for run in run_jobs(queue="redeemed")] == ["voucher 50"]
+
+
+def assert_recorded_values_keep_their_types(release):
+    if release in RELEASES_BEFORE_2_0:
+        return
+    job = jobs_by_label()["exact values"]
+
+    assert publish_prices.get_result(str(job.pk)).output == (
+        "[{7: [Decimal('9.90'), datetime.date(2026, 3, 1)]}, Decimal('0.10')]"
+    )
+    assert Mark.objects.get(job=job, name="/prices").attempt == 1
+
+
+def assert_success_is_recovered_from_the_permit(release):
+    # SQLite has no strict levels, so nothing looks for permits there.
+    if release in RELEASES_BEFORE_2_0 or connection.vendor == "sqlite":
+        return
+    committed = step.get_result(str(jobs_by_label()["committed"].pk))
+
+    assert (committed.output, committed.tags) == ("from the permit", ("paid",))

@@ -9,10 +9,14 @@ from typing import Any
 
 import pytest
 
-from tests.conformance.capabilities import may_skip
+from tests.conformance.capabilities import may_skip, missing_capabilities
 
 #: What the files of `tests/conformance` hold.
-GUARANTEE_NAMES = [*(f"G{number}" for number in range(1, 22)), "retries", "expiry", "capabilities"]
+GUARANTEE_NAMES = [*(f"G{number}" for number in range(1, 24)), "retries", "expiry", "capabilities"]
+
+#: The guarantees that apply only to databases with these capabilities. With a single writer, atomic work
+#: needs no permit, and G7 covers it.
+NEEDED_CAPABILITIES = {"G23": ("row_locks",)}
 
 
 class GuaranteeCounts:
@@ -42,5 +46,10 @@ def problems(runs: list[dict[str, Any]], database: str) -> Iterator[str]:
     for reason, count in chain.from_iterable(run["reasons"].items() for run in runs):
         if not may_skip(reason, database):
             yield f"{count} tests of tests/conformance skipped for no capability that it lacks: {reason}"
-    if missing := [name for name in GUARANTEE_NAMES if not any(run["passed"].get(name) for run in runs)]:
+    applying = [
+        name
+        for name in GUARANTEE_NAMES
+        if not missing_capabilities(NEEDED_CAPABILITIES.get(name, ()), database)
+    ]
+    if missing := [name for name in applying if not any(run["passed"].get(name) for run in runs)]:
         yield f"no test of tests/conformance passed for {', '.join(missing)}"
