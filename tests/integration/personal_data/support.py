@@ -1,5 +1,6 @@
-"""Keys, and a search of the whole database for a text."""
+"""Keys, and searches of the whole database and of a process's error reports."""
 
+import re
 from base64 import urlsafe_b64encode
 
 from django.db import connections
@@ -8,6 +9,9 @@ from django.db import connections
 MARKER = "zq-marker-7"
 
 OLD_KEY, NEW_KEY = (urlsafe_b64encode(letter * 32).decode() for letter in (b"o", b"n"))
+
+#: Matches an error's message, also where JSON has escaped the placeholder's last characters.
+MASKED_ERROR = re.compile(r"([\w-]+) refused Secret\(")
 
 
 def use_keys(settings, *keys):
@@ -24,3 +28,11 @@ def columns_with_marker(using="default"):
             for row in cursor.fetchall():
                 found.update(name for name, value in zip(names, row, strict=True) if MARKER in str(value))
     return found
+
+
+def reports(process, channel):
+    return "\n".join(line for line in process.lines if line.startswith(f"{channel}: "))
+
+
+def places_reported_in(process, channel):
+    return set(MASKED_ERROR.findall(reports(process, channel)))

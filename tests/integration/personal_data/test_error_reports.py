@@ -1,21 +1,23 @@
 """An error that quotes a secret reaches no log, mail, signal, span, error tracker or table in plain text."""
 
-import re
 import sys
 from importlib import import_module
 
 import pytest
 
 from django_backwave.client import registry
-from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker
+from tests.integration.personal_data.support import (
+    MARKER,
+    OLD_KEY,
+    columns_with_marker,
+    places_reported_in,
+    reports,
+)
 from tests.support.processes import run_command
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
 
 HANDLERS = "tests.integration.personal_data.reporting_handlers"
-
-#: Matches an error's message, also where JSON has escaped the placeholder's last characters.
-MASKED_ERROR = re.compile(r"([\w-]+) refused Secret\(")
 
 
 @pytest.fixture
@@ -34,14 +36,6 @@ def drain():
         DJANGO_SETTINGS_MODULE="tests.integration.personal_data.reporting_settings",
         BACKWAVE_TEST_KEYS=OLD_KEY,
     )
-
-
-def reports(process, channel):
-    return "\n".join(line for line in process.lines if line.startswith(f"{channel}: "))
-
-
-def places_reported_in(process, channel):
-    return set(MASKED_ERROR.findall(reports(process, channel)))
 
 
 def test_each_error_is_reported_and_none_shows_the_secret(handlers):
