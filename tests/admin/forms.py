@@ -1,6 +1,7 @@
 """Fills in and submits the admin's forms as a browser does."""
 
 import re
+from collections import defaultdict
 from html import unescape
 
 
@@ -20,10 +21,14 @@ def submit_enqueue_form(client, address, **typed):
 
 
 def form_data(response):
-    """Return what the page's form would send."""
+    """Return what the page's form would send. A name that is repeated gets a list."""
     text = response.content.decode().partition("content-main")[2]
     fields = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', text)
-    return {name: unescape(value) for name, value in fields if name != "csrfmiddlewaretoken"}
+    values = defaultdict(list)
+    for name, value in fields:
+        values[name].append(unescape(value))
+    values.pop("csrfmiddlewaretoken", None)
+    return {name: each[0] if len(each) == 1 else each for name, each in values.items()}
 
 
 def confirm_all(client, address, typed=None, **options):

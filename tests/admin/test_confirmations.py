@@ -115,6 +115,44 @@ def test_requeue_promises_descendants_only_if_their_parents_key_is_free(superuse
     assert job_states(parent, child) == ("dead-lettered cancelled" if is_key_busy else "ready waiting")
 
 
+def test_requeue_of_ticked_jobs_asks_only_about_those_that_it_can_requeue(superuser, clock):
+    keyed = {"queue_name": "mail", "unique_for": "unfinished"}
+    older, newer, busy = (dead_letter(key=key, **keyed) for key in "aab")
+    enqueue_job(key="b", **keyed)
+    expired = dead_letter()
+    Job.objects.filter(pk=expired.id).update(expires_at=clock.now)
+
+    page = ask(superuser, "requeue_selected", older, newer, busy, expired)
+    done = superuser.post(JOBS, form_data(page), follow=True)
+
+    assert page.context["title"] == "Requeue 2 jobs?"
+    assert page_messages(page) == [
+        "1 skipped because its key has an unfinished generation, 1 left out because its key has a newer job"
+    ]
+    assert page_messages(done) == ["2 requeued"]
+    assert job_states(newer, expired, older, busy) == "ready ready dead-lettered dead-lettered"
+    assert ask(superuser, "requeue_selected", busy).redirect_chain == [(JOBS, 302)]
+
+
+def test_run_again_asks_only_about_the_jobs_that_it_can_copy(superuser):
+    keyed = {"queue_name": "mail", "unique_for": "unfinished"}
+    older, newer, busy = (dead_letter(key=key, **keyed) for key in "aab")
+    enqueue_job(key="b", **keyed)
+    parent = enqueue_job()
+    child = enqueue_job(parent, if_failed="cancel", key="c", **keyed)
+    finish_job(parent, FATAL)
+    sweep()
+
+    page = ask(superuser, "run_again_selected", older, newer, busy, child)
+    done = superuser.post(JOBS, form_data(page), follow=True)
+
+    assert page.context["title"] == "Run 1 job again?"
+    assert page_messages(page) == [
+        "2 skipped because their keys have an unfinished generation, 1 whose parent has not succeeded"
+    ]
+    assert page_messages(done) == ["1 run again as a new generation"]
+
+
 def test_discard_asks_only_about_the_jobs_that_can_be_discarded(superuser):
     dead, fails_later = dead_letter(), enqueue_job()
 

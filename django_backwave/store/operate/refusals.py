@@ -1,4 +1,4 @@
-"""Predicts which jobs a change by filter would leave alone, so that a confirmation doesn't count them.
+"""Predicts which jobs a change of many jobs would leave alone, so that a confirmation doesn't count them.
 
 These reads take no lock. The change decides again under each job's lock.
 """
@@ -19,13 +19,18 @@ from django_backwave.store.latches import queries
 from django_backwave.store.operate import expiries, outdated_generations
 
 
-def predict_for_requeue(job_ids: Collection[UUID], *, using: str) -> dict[UUID, RequeueResult]:
-    """Return the result of each ended job that a requeue of all of them together would not change."""
+def predict_for_requeue(
+    job_ids: Collection[UUID], *, spare_expired: bool = True, using: str
+) -> dict[UUID, RequeueResult]:
+    """Return the result of each ended job that a requeue of all of them together would not change.
+
+    ``spare_expired`` is true for a requeue by filter, and false for one by id.
+    """
     busy, older = existing_jobs.find_blocked_by_key(job_ids, using=using)
     refused = dict.fromkeys(older, RequeueResult.OUTDATED) | dict.fromkeys(busy, RequeueResult.KEY_BUSY)
     now = clock.read(using)
     for batch in batched(job_ids, queries.BATCH_SIZE):
-        expired = expiries.find_expired_by(batch, now, lock=False, using=using)
+        expired = expiries.find_expired_by(batch, now, lock=False, using=using) if spare_expired else ()
         newest = outdated_generations.find_outdated(batch, using=using)
         superseded = outdated_generations.find_superseded(newest, using=using)
         placeholders = queries.jobs_by_id(batch, using).filter(attempt=LAST_ATTEMPT)

@@ -57,13 +57,7 @@ def run_again(
         busy = existing_jobs.lock_keys_for_requeue(ids, using=using, now=now)
         originals = _read_originals(ids, using)
         rows = _read_key_rows(originals, using)
-        results = {
-            original.pk: _decide_result(original, rows.get(_queue_and_key(original)), busy, names)
-            for original in originals
-        }
-        free = [pk for pk, result in results.items() if result is RunAgainResult.ENQUEUED]
-        blocked = inherited_values.find_blocked_by_failed_parent(free, using=using)
-        results |= dict.fromkeys(blocked, RunAgainResult.PARENT_GONE)
+        results = _decide_results(originals, rows, busy, names, using)
         allowed = [original for original in originals if results[original.pk] is RunAgainResult.ENQUEUED]
         new_runs: dict[UUID, RunAgain] = {}
         for copies in _group_by_parents(_build_copies(allowed, rows, clock.read(using, now), using)):
@@ -74,6 +68,32 @@ def run_again(
         _record_runs(allowed, new_runs, actor=actor, at=clock.current_time(using, now), using=using)
         refused = [original for original in originals if original.pk not in new_runs]
         return new_runs | _refusal_results(refused, results, rows, using)
+
+
+def predict_refusals(
+    job_ids: Collection[UUID], *, names: Callable[[str], frozenset[str]], using: str
+) -> dict[UUID, RunAgainResult]:
+    """Return the result of each job that ``run_again`` would not copy now, without taking a lock."""
+    busy, older = existing_jobs.find_blocked_by_key(job_ids, using=using)
+    originals = _read_originals(list(job_ids), using)
+    results = _decide_results(originals, _read_key_rows(originals, using), busy | older, names, using)
+    return {pk: result for pk, result in results.items() if result is not RunAgainResult.ENQUEUED}
+
+
+def _decide_results(
+    originals: list[Job],
+    rows: dict[QueueAndKey, Key],
+    busy: Collection[UUID],
+    names: Callable[[str], frozenset[str]],
+    using: str,
+) -> dict[UUID, RunAgainResult]:
+    results = {
+        original.pk: _decide_result(original, rows.get(_queue_and_key(original)), busy, names)
+        for original in originals
+    }
+    free = [pk for pk, result in results.items() if result is RunAgainResult.ENQUEUED]
+    blocked = inherited_values.find_blocked_by_failed_parent(free, using=using)
+    return results | dict.fromkeys(blocked, RunAgainResult.PARENT_GONE)
 
 
 def _decide_result(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from enum import Enum
 from typing import Any
 from uuid import UUID
 
@@ -18,6 +19,7 @@ from django_backwave.admin.jobs.actions.continuing_sequences import find_continu
 from django_backwave.admin.jobs.actions.descendant_warnings import descendant_warning
 from django_backwave.admin.jobs.changelist import list_cells
 from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
+from django_backwave.client import discovery
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NOTE_LENGTH
 from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
@@ -26,6 +28,7 @@ from django_backwave.models import Job
 from django_backwave.monitoring.reads import cascades
 from django_backwave.store.common.end_columns import DISCARDED
 from django_backwave.store.latches import add
+from django_backwave.store.operate import refusals, run_again
 from django_backwave.store.operate.bulk import REQUEUEABLES
 
 #: The hidden form field that tells a list action that the user has confirmed.
@@ -58,6 +61,15 @@ def describe_left_out(operation: Operation, count: int) -> str:
         rule = _("Only finished jobs with a key can be run again. Requeue the others, or enqueue a copy.")
     text = ngettext("%(count)d selected job is left out.", "%(count)d selected jobs are left out.", count)
     return f"{text % {'count': count}} {rule}"
+
+
+def predict_refusals(operation: Operation, job_ids: Collection[UUID]) -> Mapping[UUID, Enum]:
+    """Return the result of each job that the operation would refuse, although it is ``changeable_by`` it."""
+    if operation is REQUEUE:
+        return refusals.predict_for_requeue(job_ids, spare_expired=False, using=jobs_database())
+    if operation is RUN_AGAIN:
+        return run_again.predict_refusals(job_ids, names=discovery.name_and_aliases, using=jobs_database())
+    return {}
 
 
 def would_skip_parts(job: Job) -> bool:
