@@ -281,7 +281,7 @@ queue.enqueue(send, "webhook", webhooks=[Webhook("http://localhost/done", "finis
 queue.enqueue(send, "meta", meta={"tenant": "acme"})
 queue.remove(send.delay("taken out"))
 Queue("unknown", connection=queue.connection).enqueue(send, "stray")
-queue.enqueue_at(LATER, send, "expiring", ttl=60, job_id="x" * 101)
+queue.enqueue_at(LATER, send, "expiring", ttl=3600, job_id="x" * 101)
 Group.create(queue.connection, "import").enqueue_many(queue, [queue.prepare_data(send, ["grouped"])])
 index.delay("keyed")
 scheduler.cron("0 3 * * *", send, args=["cron"])
@@ -337,7 +337,7 @@ def test_rqs_jobs_move_once_with_their_times(tmp_path, redis_port, monkeypatch, 
         "second",
     ]
     assert job_with("rq-scheduler's").due_at == LATER
-    assert job_with("expiring").expires_at == LATER + timedelta(seconds=60)
+    assert job_with("expiring").expires_at == LATER + timedelta(hours=1)
     assert tags_of("first") == {"old-id": "order-7"}
     assert tags_of("grouped")["old-group"] == "import"
     project.run_script("from shop.reminders import *; cancel_old_reminder('x' * 101)")
