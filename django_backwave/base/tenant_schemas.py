@@ -7,9 +7,9 @@ schemas must be carried along wherever a job's code changes its thread. Nothing 
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from django.conf import settings
 from django.db import connections
 
+from django_backwave.base.tenant_apps import public_schema_name
 from django_backwave.core.frozen_errors import frozen_safe_contextmanager
 
 #: The value of ``connection.tenant`` by alias. An alias that is left out is in the public schema.
@@ -33,7 +33,7 @@ def has_unsent_switch_to_public(connection: Any) -> bool:
     django-tenants sends the path with the next cursor after a switch.
     """
     is_unsent = getattr(connection, "search_path_set_schemas", ()) is None
-    return is_unsent and connection.schema_name == getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+    return is_unsent and connection.schema_name == public_schema_name()
 
 
 def switch_to(schemas: Schemas) -> None:
