@@ -75,7 +75,7 @@ def predict_refusals(
 ) -> dict[UUID, RunAgainResult]:
     """Return the result of each job that ``run_again`` would not copy now, without taking a lock."""
     busy, older = existing_jobs.find_blocked_by_key(job_ids, using=using)
-    originals = _read_originals(list(job_ids), using)
+    originals = list(Job.objects.using(using).filter(pk__in=job_ids).only("name", "queue", "key").readable())
     results = _decide_results(originals, _read_key_rows(originals, using), busy | older, names, using)
     return {pk: result for pk, result in results.items() if result is not RunAgainResult.ENQUEUED}
 
