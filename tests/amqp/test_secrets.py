@@ -2,10 +2,15 @@
 
 import json
 import signal
+from functools import partial
 
 import pytest
+from django.db import transaction
 
-from tests.amqp.support import WITH_BROKER
+from django_backwave import Secret
+from django_backwave.base.masking import MAX_RECENT_SECRETS
+from django_backwave.features.logs.capture import capture_in_test
+from tests.amqp.support import WITH_BROKER, make_delivery
 from tests.integration.personal_data.support import (
     MARKER,
     OLD_KEY,
@@ -24,12 +29,13 @@ QUEUE = "secrets"
 def consume(rabbit):
     """Let a consumer apply one message for each place, and return its process once it has ended."""
 
-    def consume(*places):
+    def consume(*places, **environment):
         with running_command(
             "backwave_consume",
             "--declare",
             DJANGO_SETTINGS_MODULE="tests.amqp.reporting_settings",
             BACKWAVE_TEST_KEYS=OLD_KEY,
+            **environment,
         ) as process:
             process.wait_for("action=consuming")
             bodies = [json.dumps({"place": place}) for place in [*places, "last"]]
@@ -61,3 +67,25 @@ def test_later_message_without_a_secret_is_reported_with_its_class(consume):
     [report] = [line for line in reports(process, "log").splitlines() if "after_commit_failed" in line]
     assert "KeyError: 'nothing to hide'" in report
     assert "FailedWithSecret" not in report
+
+
+def test_consumer_survives_a_log_handler_that_raises_and_prints_no_secret(consume):
+    process = consume("handler", "callback", BACKWAVE_TEST_BREAK_MAILS="1")
+
+    assert process.code == 0
+    assert process.lines_with("RuntimeError: the mail service has refused")
+    assert not process.lines_with(MARKER)
+
+
+def test_callback_is_masked_after_the_batch_has_seen_many_more_secrets(payments, caplog):
+    def reveal_many(message):
+        tokens = [Secret(f"{MARKER}-{message.id}-{number}") for number in range(MAX_RECENT_SECRETS)]
+        transaction.on_commit(partial(int, tokens[0].reveal()))
+
+    payments.declare(batch=2)
+    payments.handle(reveal_many)
+    with capture_in_test():
+        payments.apply(make_delivery(1), make_delivery(2))
+
+    assert caplog.text.count("FailedWithSecret: builtins.ValueError") == 2
+    assert MARKER not in caplog.text

@@ -16,13 +16,13 @@ from django_backwave.worker.project.logger_guard import GUARDED_PREFIXES
 
 type CallHandlers = Callable[[logging.Logger, logging.LogRecord], None]
 
-#: Has an item for each worker's command that runs in this process. Tests may run several in threads.
+#: Has an item for each worker or consumer that runs in this process. Tests may run several in threads.
 _running_workers: list[None] = []
 
 
 @contextmanager
 def surviving_log_handler_errors() -> Iterator[None]:
-    """Only print the errors that log handlers raise at the worker's own lines. For the worker's command."""
+    """Only print the errors that log handlers raise at our own lines. For workers and consumers."""
     _patch_for_startup()
     _running_workers.append(None)
     try:
