@@ -40,10 +40,24 @@ def outdated_jobs_table_for_operation(
     """Return a table of the jobs that the operation would rerun although a newer job has the same key."""
     if operation not in (REQUEUE, RUN_AGAIN):
         return None
+    return outdated_jobs_table(request, model_admin, _keyed_job_ids(request, model_admin, operation, job_ids))
+
+
+def would_requeue_outdated_job(
+    request: HttpRequest, model_admin: BaseJobAdmin, job_ids: Collection[UUID]
+) -> bool:
+    """Whether a newer job has the key of one of the given jobs that a requeue applies to."""
+    keyed = _keyed_job_ids(request, model_admin, REQUEUE, job_ids)
+    return bool(outdated_generations.find_outdated(keyed, using=jobs_database()))
+
+
+def _keyed_job_ids(
+    request: HttpRequest, model_admin: BaseJobAdmin, operation: Operation, job_ids: Collection[UUID]
+) -> list[UUID]:
     jobs = model_admin.get_queryset(request).filter(
         changeable_by(operation), pk__in=job_ids, key__isnull=False
     )
-    return outdated_jobs_table(request, model_admin, list(jobs.order_by().values_list("pk", flat=True)))
+    return list(jobs.order_by().values_list("pk", flat=True))
 
 
 def outdated_jobs_table(
