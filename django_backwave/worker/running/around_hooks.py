@@ -13,7 +13,6 @@ from asgiref.sync import sync_to_async
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import connections
 
-from django_backwave.base import tenant_schemas
 from django_backwave.client import hooks
 from django_backwave.client.context import JobContext
 from django_backwave.core.error_chains import add_error_note
@@ -164,9 +163,10 @@ async def _enter_hooks(stack: AsyncExitStack, around: Sequence[hooks.Hook], cont
                 stack.enter_context(manager)
     # django-tenants stores the schema on the connection. Queries run on the connection of the slot's thread,
     # so copy the tenant there.
-    for alias, tenant in tenant_schemas.read().items():
-        former = await _swap_tenant(alias, tenant)
-        stack.push_async_callback(_swap_tenant, alias, former)
+    for connection in connections.all(initialized_only=True):
+        if hasattr(connection, "set_tenant") and hasattr(connection, "tenant"):
+            former = await _swap_tenant(connection.alias, connection.tenant)
+            stack.push_async_callback(_swap_tenant, connection.alias, former)
 
 
 @sync_to_async
