@@ -99,7 +99,8 @@ def test_running_task_survives_signals_sent_to_all_worker_processes(tasks, tmp_p
             send(number)
         wait_until(lambda: send(signal.SIGTERM) or process.lines_with("action=signal_ignored"), what=process)
         (tasks.FOLDER / name).touch()
-        assert wait_for_exit_code(process) == 0
+        # If the last SIGTERM is handled only after the job has ended, it rightly ends the worker.
+        assert wait_for_exit_code(process) in (0, 128 + signal.SIGTERM)
 
     assert (sent.result, Job.objects.get().state) == (f"{name} ended", JobState.SUCCEEDED)
 
