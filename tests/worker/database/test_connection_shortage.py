@@ -54,7 +54,7 @@ def worker_after_first_poll(*arguments, **environment):
 
 
 def allow_no_further_connection(user):
-    """On PostgreSQL, not even in place of a closed one. On MariaDB, each job must replace its connection."""
+    """On PostgreSQL, not even in place of a closed one. On MariaDB, a reset is a login, and PyMySQL has none."""
     user.allow(1 if connection.vendor == "postgresql" else len(user.sessions()))
 
 
@@ -148,17 +148,18 @@ def test_the_wait_for_a_connection_does_not_count_towards_the_timeout(tmp_path):
 
 
 @pytest.mark.only_on("mysql")
-def test_no_slot_starts_a_job_after_the_worker_has_lost_its_place_until_there_is_room(tmp_path):
+def test_jobs_wait_after_the_worker_has_lost_its_place_until_there_is_room(tmp_path):
     with (
         connection_limited_user(50) as user,
-        worker_after_first_poll("--poll", "0.1", **user.environment),
+        worker_after_first_poll("--poll", "0.1", **user.environment) as process,
     ):
         first = start_blocking_job(tmp_path / "first", "hold_a_connection")
         user.allow(1)
         first.go()
         wait_for_state(first.job, JobState.SUCCEEDED)
         jobs = [enqueue("entry_exists", "x", max_attempts=1, timeout_seconds=60) for _ in range(3)]
-        wait_until(lambda: all(reload_job(each).cause == NO_CONNECTION_CAUSE for each in jobs))
+        wait_until(lambda: all(reload_job(each).started_at for each in jobs))
+        process.wait_for(SHORT)
         user.allow(50)
 
         assert all_succeed(jobs)

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 import pytest
 from django.db import connection
 
-from django_backwave.core.outcome import NO_CONNECTION_CAUSE
 from django_backwave.core.states import JobState
 from tests.support import processes
 from tests.support.factories import ready_job
@@ -62,17 +61,12 @@ def query_second_database():
     return ready_job(now=None, name="query_legacy_database", max_attempts=1)
 
 
-def wait_until_held_back(job):
-    wait_until(lambda: (row := reload_job(job)).cause == NO_CONNECTION_CAUSE or row.finished_at)
-    assert not reload_job(job).finished_at
-
-
 @pytest.mark.only_on("mysql")
-def test_no_job_starts_after_the_worker_has_lost_its_place_until_there_is_room(tmp_path):
-    with worker_with_second_database() as (user, _):
+def test_job_waits_after_the_worker_has_lost_its_place_until_there_is_room(tmp_path):
+    with worker_with_second_database() as (user, process):
         lose_place(user, tmp_path)
         job = query_second_database()
-        wait_until_held_back(job)
+        process.wait_for("action=too_few_connections database=legacy")
         user.allow(50)
 
         assert wait_for_state(job, JobState.SUCCEEDED).output == [1]

@@ -12,8 +12,7 @@ from psycopg.sql import SQL, Identifier
 
 from django_backwave import JobState, mistakes
 from django_backwave.worker.database import sql_text
-from django_backwave.worker.database.session_sql import may_define_custom_variable
-from django_backwave.worker.database.sql_text import split_statements
+from django_backwave.worker.database.sql_text import may_define_custom_variable, split_statements
 from django_backwave.worker.running.guards.write_guard import writing_only_to
 from tests.app.models import Entry
 from tests.support.factories import ready_job
