@@ -10,6 +10,7 @@ import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Self
 
 from tests.stress.clusters.machines import find_program
@@ -75,6 +76,11 @@ class Host:
         """Drop every packet of the connection from a port of this host to another host."""
         self._drop(f"tcp dport {port}")
         other._drop(f"ip saddr {self.address} tcp sport {port}")
+
+    def limit_ports(self, count: int) -> None:
+        """Leave this host only so many ports for its connects."""
+        with self.inside():
+            Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"40000 {40000 + count - 1}")
 
     def is_acknowledged(self, port: int) -> bool:
         """Say whether all that was sent from a port has been acknowledged."""

@@ -29,6 +29,13 @@ def send_mail():
     pass
 
 
+@job(max_attempts=1)
+def take_one_and_close():
+    """Use up a port, whichever driver could reset the session."""
+    Stock.objects.update(pieces=F("pieces") - 1)
+    connection.close()
+
+
 @job(backoff=QUICK)
 def empty_stock(gate):
     _print_port_and_wait_for_file(gate)

@@ -175,3 +175,14 @@ def test_bulk_write_survives_a_lock_wait_longer_than_the_dead_peer_timeout(shop)
     wait_until(lambda: logged_outcomes(worker), what=worker)
 
     assert logged_outcomes(worker) == ["succeeded"]
+
+
+def test_backlog_that_uses_up_the_workers_ports_only_slows_it(shop):
+    """Linux blocks the port of a closed connection for a minute."""
+    host, worker = shop.worker()
+    host.limit_ports(150)
+    shop.run("for _ in range(250): take_one_and_close.enqueue()")
+
+    wait_until(lambda: len(logged_outcomes(worker)) == 250, what=worker, deadline=300)
+
+    assert (logged_outcomes(worker), shop.pieces()) == (["succeeded"] * 250, PIECES - 250)
