@@ -54,7 +54,7 @@ def worker_after_first_poll(*arguments, **environment):
 
 
 def allow_no_further_connection(user):
-    """On PostgreSQL, not even in place of a closed one. On MariaDB, a reset is a login, and PyMySQL has none."""
+    """On PostgreSQL, not even in place of a closed one. On MariaDB, each job logs in or connects again."""
     user.allow(1 if connection.vendor == "postgresql" else len(user.sessions()))
 
 

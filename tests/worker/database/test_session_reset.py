@@ -65,7 +65,8 @@ def login_trigger():
 
 
 LOGIN_STATE = """
-    SELECT concat_ws(' ', current_user, current_setting('app.tenant', true), current_setting('statement_timeout'))
+    SELECT concat_ws(' ', current_user, current_setting('app.tenant', true),
+                     current_setting('statement_timeout'))
 """
 
 
