@@ -161,6 +161,19 @@ def test_what_a_job_changes_on_mysql_is_reset_in_the_same_session(handler_thread
 
 
 @on_mysql
+@needs_reset
+def test_character_set_that_a_job_has_given_mysqlclient_does_not_reach_the_next_job(handler_thread):
+    def switch_to_latin1():
+        connection.ensure_connection()
+        connection.connection.set_character_set("latin1")
+
+    before = run_job(handler_thread, "SELECT HEX('é€')")
+    handler_thread.run(switch_to_latin1)
+
+    assert run_job(handler_thread, "SELECT HEX('é€')") == before
+
+
+@on_mysql
 def test_role_that_a_job_has_set_on_mysql_does_not_reach_the_next_job(handler_thread, monkeypatch):
     with connection_limited_user(50) as user:
         role = f"{user.name}_role"
