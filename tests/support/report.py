@@ -40,6 +40,8 @@ NEEDS_RABBITMQ = "needs RabbitMQ: install the program rabbitmq-server"
 
 # Accepted in any run: MySQL and older versions of MariaDB lack it.
 NEEDS_SNAPSHOT_ISOLATION = "needs innodb_snapshot_isolation"
+NEEDS_MYSQLCLIENT = "PyMySQL can't reset a session"
+NEEDS_LOGIN_TRIGGERS = "login triggers need PostgreSQL 17"
 
 # Accepted in any run: the matrix also has the oldest Celery.
 NEEDS_NEW_CELERY = "needs Celery 5.7"
@@ -216,7 +218,7 @@ def is_allowed_skip(reason: str, database: str) -> bool:
         return True
     if reason in ("MySQL has no switch that turns the check off", NEEDS_SNAPSHOT_ISOLATION):
         return True
-    if reason in (NEEDS_NEW_CELERY, NEEDS_SAME_DJANGO):
+    if reason in (NEEDS_NEW_CELERY, NEEDS_SAME_DJANGO, NEEDS_MYSQLCLIENT, NEEDS_LOGIN_TRIGGERS):
         return True
     if reason.startswith("only on "):
         return database not in reason.removeprefix("only on ").split(", ")

@@ -11,6 +11,7 @@ from django_backwave.core.outcome import Succeeded
 from django_backwave.worker.database import slot_connections
 from tests.app.models import Entry
 from tests.support.processes import WAIT_TIMEOUT
+from tests.worker.database.support import needs_reset
 from tests.worker.database_servers import query_column
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
@@ -28,6 +29,7 @@ def test_session_does_not_reach_the_next_job(handler_thread):
 
 
 @pytest.mark.only_on("postgres", "mysql")
+@needs_reset
 def test_ended_session_fails_one_job_at_most(handler_thread):
     def count():
         return asyncio.run(Entry.objects.acount())

@@ -8,6 +8,7 @@ from django.db import connection, connections
 from psycopg.conninfo import make_conninfo
 
 from django_backwave.store.database import session_reset
+from tests.support.report import NEEDS_LOGIN_TRIGGERS
 from tests.worker.connection_limit import connection_limited_user
 from tests.worker.database.support import needs_reset
 from tests.worker.database_servers import query_column
@@ -50,7 +51,7 @@ def change_settings(monkeypatch, **changes):
 
 def login_trigger():
     if connection.pg_version < 170000:
-        pytest.skip("login triggers need PostgreSQL 17")
+        pytest.skip(NEEDS_LOGIN_TRIGGERS)
     return changing_database(
         """
         CREATE FUNCTION log_in() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
