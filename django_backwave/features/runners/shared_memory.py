@@ -56,7 +56,7 @@ class SharedPage:
 
     def write_stop_switch(self, switch: StopSwitch) -> None:
         """Write the lease's end, the stop requests and the shutdown flag for the runner to read."""
-        self._memory[_LEASE_ENDS] = _TIMESTAMP.pack(switch.lease_ends)
+        self._memory[_LEASE_ENDS] = _TIMESTAMP.pack(0.0 if switch.has_given_up else switch.lease_ends)
         self._memory[_STOP_REASONS] = (
             bytes(map(switch.was_requested, _ALL_REASONS)) if switch.any_requested else _NO_REASONS
         )

@@ -70,7 +70,7 @@ def test_shared_memory_stop_switch_mirrors_the_worker_until_detached(page):
         shared_memory.SharedMemoryStopSwitch(page),
     )
     page.write_stop_switch(theirs)
-    assert ours.reason is StopReason.LEASE_LOST
+    assert shared_memory.SharedMemoryStopSwitch(page).reason is StopReason.LEASE_LOST
 
     theirs.extend_lease(clock.monotonic() + 3600)
     theirs.request_stop(StopReason.TIMEOUT)
@@ -81,6 +81,16 @@ def test_shared_memory_stop_switch_mirrors_the_worker_until_detached(page):
     theirs.request_stop(StopReason.CANCEL)
     page.write_stop_switch(theirs)
     assert not ours.cancel_requested
+
+
+def test_runner_sees_a_lease_as_lost_that_the_worker_has_given_up_and_then_renewed(page):
+    theirs = StopSwitch(lease_ends=0.0, clock=clock.monotonic)
+    assert theirs.lease_lost
+    theirs.extend_lease(clock.monotonic() + 3600)
+
+    page.write_stop_switch(theirs)
+
+    assert shared_memory.SharedMemoryStopSwitch(page).lease_lost
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
