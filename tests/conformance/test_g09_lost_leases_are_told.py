@@ -51,7 +51,7 @@ def test_one_lost_lease_does_not_affect_other_renewals():
 
     learnt = renew(dict.fromkeys((lost.key, kept.key)), worker=WORKER, lease=LEASE, using="default", now=NOW)
 
-    assert learnt == {lost.key: Renewal.LOST, kept.key: Renewal.RENEWED}
+    assert learnt == {lost.key: Renewal.LAPSED, kept.key: Renewal.RENEWED}
 
 
 @pytest.mark.process

@@ -8,7 +8,7 @@ from django_backwave import JobState, enqueue_many, operations
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.outcome import Released, Snoozed
 from django_backwave.core.protocol import SettleVerdict
-from django_backwave.models import Job, Limit, Place
+from django_backwave.models import Job, Lease, Limit, Place
 from django_backwave.store.limits import gates
 from django_backwave.store.maintenance.expire import expire, expire_waiting
 from tests.store.latches.support import (
@@ -64,6 +64,16 @@ def test_every_outcome_lets_exactly_one_more_limited_job_start(outcome):
     settle_job(job, outcome)
 
     assert start_jobs() == []
+
+
+def test_lapsed_lease_keeps_its_place_until_a_sweep_because_it_may_be_renewed_late(clock):
+    export.enqueue()
+    [first] = start_jobs()
+    export.enqueue()
+    clock.advance(seconds=10 * LEASE)
+
+    assert start_jobs() == []
+    assert first.job_id in Lease.objects.expired(virtual_now()).values_list("pk", flat=True)
 
 
 def test_expired_lease_frees_the_limit_and_the_retry_has_a_higher_fencing_number(clock):

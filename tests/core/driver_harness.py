@@ -120,10 +120,12 @@ class DriverHarness:
         """Let the command of this kind that is under way fail."""
         return self.feed(CommandFailed(self.now, self._close(kind)))
 
-    def renewed(self, renewals: Mapping[Claimed, Renewal], *, took: float = 0.0) -> list[Command]:
+    def renewed(
+        self, renewals: Mapping[Claimed, Renewal], *, took: float = 0.0, late: bool = False
+    ) -> list[Command]:
         """Let a heartbeat come back, sent so many seconds ago."""
         answers = {job.key: renewal for job, renewal in renewals.items()}
-        return self.feed(Renewed(self.now, answers, self.now - took))
+        return self.feed(Renewed(self.now, answers, self.now - took, is_late=late))
 
     def woken(self, queue: str | None = None, lane: str = "", *, more: bool = True) -> list[Command]:
         """Let somebody say that a queue has something due."""

@@ -29,6 +29,7 @@ from django_backwave.core.protocol import (
     Exit,
     ExtendLease,
     Finished,
+    InterruptHandler,
     Paused,
     QueuePosition,
     ReleaseUnknown,
@@ -581,9 +582,9 @@ def test_lease_expired_by_the_local_clock_stops_the_handler_once():
     """G10: the database is out of reach, and nobody else can tell it. A late renewal still counts."""
     bench = DriverHarness(lease=30.0)
     [job] = bench.running()
-    assert bench.until(StopHandler, within=60.0) == StopHandler(job.key, StopReason.LEASE_LOST)
+    assert bench.until(InterruptHandler, within=60.0) == InterruptHandler(job.key)
     assert bench.now == START + 30
-    assert commands_of_kind(bench.tick(1), StopHandler) == []
+    assert commands_of_kind(bench.tick(1), InterruptHandler) == []
     assert bench.driver.attempts_to_renew() == [job.key]
 
     assert commands_of_kind(bench.renewed({job: Renewal.RENEWED}), ExtendLease) == [

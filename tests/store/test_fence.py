@@ -56,7 +56,7 @@ def make_settle_function(outcome):
 
 def heartbeat(job, worker, now):
     renewals = renew({job.key: now}, worker=worker, lease=LEASE, using="default", now=now)
-    return renewals == {job.key: Renewal.LOST}
+    return renewals in ({job.key: Renewal.LAPSED}, {job.key: Renewal.LOST})
 
 
 WRITES = {
@@ -161,7 +161,7 @@ def test_fence_uses_the_database_clock_by_default():
 
     renewals = renew({job.key: None for job in (live, dead)}, worker=WORKER, lease=60, using="default")
 
-    assert renewals == {live.key: Renewal.RENEWED, dead.key: Renewal.LOST}
+    assert renewals == {live.key: Renewal.RENEWED, dead.key: Renewal.LAPSED}
     assert settle_reports(make_report(live), make_report(dead), now=None) == [
         SettleVerdict.APPLIED,
         SettleVerdict.STALE,

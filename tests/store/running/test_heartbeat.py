@@ -6,7 +6,7 @@ import pytest
 
 from django_backwave.base.ids import new_id
 from django_backwave.core.actions import CancelResult
-from django_backwave.core.protocol import Renewal
+from django_backwave.core.protocol import Renewal, SettleVerdict
 from django_backwave.core.states import JobState
 from django_backwave.core.work import AttemptKey
 from django_backwave.models import Job, Worker
@@ -33,9 +33,9 @@ from tests.support.factories import (
 pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
 
 
-def renew_leases(*jobs, started_at=None, worker=WORKER, lease=LEASE, now=NOW):
+def renew_leases(*jobs, started_at=None, worker=WORKER, lease=LEASE, late=False, now=NOW):
     held = {job.key: started_at for job in jobs}
-    renewals = heartbeat.renew(held, worker=worker, lease=lease, using="default", now=now)
+    renewals = heartbeat.renew(held, worker=worker, lease=lease, late=late, using="default", now=now)
     assert renewals.keys() == held.keys()
     return [renewals[job.key] for job in jobs]
 
@@ -121,7 +121,7 @@ def test_renewal_reports_a_cancel_request_and_still_extends_the_lease():
 
 
 def test_renewal_returns_lost_for_every_lease_no_longer_held():
-    """G9: expired, swept, reclaimed, settled and deleted are all lost; live ones are renewed."""
+    """G9: swept, reclaimed, settled and deleted are all lost; an expired one has only lapsed."""
     live, expired, settled, gone = claimed_job(), job_with_expired_lease(), claimed_job(), claimed_job()
     taken_back, again = job_with_expired_lease(), job_with_expired_lease()
     foreign = claimed_job(worker=OTHER_WORKER)
@@ -133,7 +133,7 @@ def test_renewal_returns_lost_for_every_lease_no_longer_held():
 
     told = renew_leases(live, expired, settled, gone, taken_back, again, foreign)
 
-    assert told == [Renewal.RENEWED] + [Renewal.LOST] * 6
+    assert told == [Renewal.RENEWED, Renewal.LAPSED] + [Renewal.LOST] * 5
     assert job_row(taken_back).state == JobState.READY
 
 
@@ -142,7 +142,27 @@ def test_renewal_of_a_lost_lease_changes_nothing():
     jobs = [job_with_expired_lease(), claimed_job(worker=OTHER_WORKER), claimed_job()._replace(attempt=2)]
     before = snapshot_tables()
 
-    assert renew_leases(*jobs, started_at=NOW) == [Renewal.LOST] * 3
+    assert renew_leases(*jobs, started_at=NOW) == [Renewal.LAPSED, Renewal.LOST, Renewal.LOST]
+    assert snapshot_tables() == before
+
+
+def test_late_renewal_extends_a_lapsed_lease_and_lets_its_report_pass():
+    job = job_with_expired_lease()
+    assert settle_reports(make_report(job)) == [SettleVerdict.STALE]
+
+    assert renew_leases(job, late=True, now=now_plus(500)) == [Renewal.RENEWED]
+
+    assert job_row(job).lease_expires_at == now_plus(500 + LEASE)
+    assert settle_reports(make_report(job), now=now_plus(501)) == [SettleVerdict.APPLIED]
+
+
+def test_late_renewal_changes_no_lease_that_was_swept_or_is_anothers():
+    swept, reclaimed = job_with_expired_lease(), job_with_expired_lease()
+    claim_again(sweep_expired_lease(reclaimed))
+    foreign = job_with_expired_lease(worker=OTHER_WORKER)
+    before = snapshot_tables()
+
+    assert renew_leases(swept, reclaimed, foreign, late=True, now=now_plus(500)) == [Renewal.LOST] * 3
     assert snapshot_tables() == before
 
 

@@ -294,14 +294,16 @@ def test_renewal_writes_progress_only_for_jobs_that_reported_it():
 
 
 @pytest.mark.parametrize(
-    "late", [{"worker": OTHER_WORKER}, {"now": now_plus(LEASE)}], ids=["stranger", "lapsed"]
+    ("late", "renewal"),
+    [({"worker": OTHER_WORKER}, Renewal.LOST), ({"now": now_plus(LEASE)}, Renewal.LAPSED)],
+    ids=["stranger", "lapsed"],
 )
-def test_progress_of_a_stale_attempt_changes_nothing(late):
+def test_progress_of_a_stale_attempt_changes_nothing(late, renewal):
     """G4."""
     job = claimed_job()
     before = snapshot_tables()
 
-    assert renew_leases_with_progress(job, job_0=3, **late) == [Renewal.LOST]
+    assert renew_leases_with_progress(job, job_0=3, **late) == [renewal]
     assert snapshot_tables() == before
 
 
