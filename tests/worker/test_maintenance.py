@@ -14,7 +14,7 @@ from django_backwave.core.states import JobState
 from django_backwave.features.steps.store import events
 from django_backwave.models import Event, Job, Latch, SequenceEntry
 from django_backwave.store.latches import sweep, unblock
-from django_backwave.store.maintenance import expire, retention, sweep_precheck
+from django_backwave.store.maintenance import expire, lease_grace, retention, sweep_precheck
 from django_backwave.worker.database.shared_connection import SharedConnection
 from django_backwave.worker.maintenance import pruner
 from django_backwave.worker.watched import Watched
@@ -24,7 +24,7 @@ from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.worker.support import make_maintenance, make_runtime
 
 WORK = {
-    "a lapsed lease": (expire.lapsed_lease_queries, job_with_expired_lease),
+    "a lapsed lease": (lease_grace.ending_lease_queries, job_with_expired_lease),
     "a ready job that has expired": (expire.expired_job_queries, partial(ready_job, expires_at=NOW)),
     "a waiting job that has expired": (
         expire.expired_job_queries,
