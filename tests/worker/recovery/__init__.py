@@ -1,0 +1,1 @@
+"""Outages, stuck handlers at an exit, and the take-over of dead workers, among real workers."""
