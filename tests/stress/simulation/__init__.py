@@ -24,6 +24,7 @@ that list in `plans/`, where the tests replay it.
     worker      a worker's process around the real driver; the host that starts it again
     people      clients, operators, strangers and supervisors
     oracles     what must hold after each commit, and at the end
+                lease_oracles has those for leases that have run out
     steps       jobs with steps, and the senders of their events; step_oracles watches them
     parts       the jobs for which steps wait, and their oracle
     sequences   jobs that must run in order, and their oracle

@@ -237,6 +237,7 @@ def _schedule_host_faults(world: World, host: Host, number: int) -> None:  # noq
             world.note(f"{process.name} freezes for {seconds:.3f} s")
             world.saw("frozen past the lease" if seconds > host.lease else "frozen")
             process.frozen_until = max(process.frozen_until, world.clock.micros + round(seconds * SECOND))
+            world.oracles.leases.froze(process.name, until=process.frozen_until)
 
     def kill(_: Stream) -> None:
         if host.process is not None:

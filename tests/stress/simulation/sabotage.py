@@ -14,9 +14,10 @@ from unittest import mock
 
 from django.db.models import QuerySet
 
+from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.core import outcome
 from django_backwave.core.driver import driver
-from django_backwave.core.protocol import SettleVerdict
+from django_backwave.core.protocol import SettleVerdict, StopReason
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt, Job, Lease
 from django_backwave.models.lease import LeaseQuerySet
@@ -24,7 +25,7 @@ from django_backwave.store import fence
 from django_backwave.store.claim import claim
 from django_backwave.store.common import settlements
 from django_backwave.store.enqueue import enqueue
-from django_backwave.store.maintenance import expire, retention
+from django_backwave.store.maintenance import expire, lease_grace, retention
 from django_backwave.store.operate import actions
 from django_backwave.store.portable import settle as portable
 from django_backwave.store.postgres.complete import _atomic_success_sql
@@ -202,6 +203,10 @@ def _ignore_pauses(self: Any, event: Any) -> list[Any]:
     return []
 
 
+def _is_lease_lost_now(switch: StopSwitch) -> bool:
+    return switch.was_requested(StopReason.LEASE_LOST) or switch._clock() >= switch.lease_ends
+
+
 def _raise_value_error(*_: Any, **__: Any) -> Any:
     raise ValueError("no such thing")
 
@@ -256,6 +261,21 @@ SABOTAGES = [
         _make_patcher(LeaseQuerySet, "filter", lease_filter_ignoring("lease_expires_at__gt")),
         ("sqlite",),
         first=(5, 0),
+    ),
+    Sabotage(
+        "a worker notices no freeze",
+        ("frozen",),
+        _make_patcher(driver, "FROZEN_AFTER_HEARTBEATS", 1000.0),
+        first=(28, 0),
+    ),
+    Sabotage(
+        "a renewal makes a handler forget that it has seen its lease lost",
+        ("given-up",),
+        _make_patcher(StopSwitch, "lease_lost", property(_is_lease_lost_now)),
+        first=(12, 0),
+    ),
+    Sabotage(
+        "the sweep gives no grace", ("grace",), _make_patcher(lease_grace, "GRACE_SECONDS", 0.0), first=(7, 0)
     ),
     Sabotage(
         "a stale report leaves a trace",

@@ -22,7 +22,7 @@ from django_backwave.core.outcome import (
     Released,
     Succeeded,
 )
-from django_backwave.core.protocol import FailuresRecounted
+from django_backwave.core.protocol import FailuresRecounted, StopReason
 from django_backwave.exceptions import InvalidStep, StepFailed, Stopped, Suspended
 from django_backwave.features.steps import marks as step_marks
 from django_backwave.features.steps.step_dispatcher import StepDispatcher
@@ -31,7 +31,7 @@ from django_backwave.models import Job, Mark
 from django_backwave.store.postgres import plan_cache
 from django_backwave.store.settle import atomic
 from django_backwave.worker.database import outages
-from django_backwave.worker.running.state import SharedAttemptSettings
+from django_backwave.worker.running.state import AttemptState, SharedAttemptSettings
 from tests.app.models import Entry
 from tests.stress.simulation.database import ALIAS, STEP_LINE
 from tests.stress.simulation.workload import HORIZON
@@ -153,6 +153,8 @@ class Handler:
         if self._reason is not None:
             raise Stopped(self._reason)
 
+    raise_if_given_up = AttemptState.raise_if_given_up
+
     def now(self):
         return self.world.clock.instant
 
@@ -173,6 +175,8 @@ class Handler:
             return
         # Asked before the time passes: a lease that is lost meanwhile is for the fence to find.
         self._reason, self.switch.shutting_down = self.switch.reason, self.process.told_to_stop
+        if self._reason is StopReason.LEASE_LOST:
+            self.world.oracles.leases.handler_saw_loss(self.job.key, self.process.name)
         is_one_step = self.world.database.name == "sqlite"  # no time passes within a call there
         wait = self._takes(self._lines[0]) if is_one_step else 0.0
         self.world.at(wait, partial(self._call, "step", self._work, self._worked), self.process)

@@ -82,6 +82,7 @@ class Call:
     attempts: dict[str, int] = field(default_factory=dict)
     paused: frozenset[str] = frozenset()
     reports: tuple[Report, ...] = ()
+    sent_at: int = 0  # when a worker has sent it
     claimed: set[str] = field(default_factory=set)
     ended: set[str] = field(default_factory=set)
     running: RunningCall | None = None
