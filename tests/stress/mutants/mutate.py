@@ -955,6 +955,167 @@ PERMITS = [
     )
 ]
 
+_LATE_RENEWAL = ("../core/test_late_renewal",)
+_GRACE = ("maintenance/test_lease_grace",)
+_GIVEN_UP = ("settle/test_given_up",)
+_TAKEOVER = ("../worker/recovery/test_default_takeover",)
+_STUCK = ("../worker/recovery/test_stuck_handlers",)
+_OUTAGES = ("../worker/recovery/test_outages",)
+
+RECOVERY = [
+    Mutant(f"recovery: {name}", file, old, new, database, tests)
+    for file, database, tests, changes in (
+        (
+            "core/driver/driver.py",
+            SQLITE,
+            _LATE_RENEWAL,
+            (
+                (
+                    "late renewal after a freeze",
+                    "self._thawed_at < held.lease_ends <= now",
+                    "held.lease_ends <= now",
+                ),
+                (
+                    "late renewal after a suspend",
+                    "self._thawed_at < held.lease_ends <= now",
+                    "self._thawed_at < held.lease_ends",
+                ),
+                ("freeze just before the late renewal", "Renewal.LAPSED or event.is_late", "Renewal.LAPSED"),
+                (
+                    "report dropped before the late renewal",
+                    "held.renewed_during_settle or self._may_renew_late(held, now)",
+                    "held.renewed_during_settle",
+                ),
+                (
+                    "report dropped during the late renewal",
+                    "held.renewed_during_settle or self._may",
+                    "self._may",
+                ),
+            ),
+        ),
+        (
+            "client/stop_switch.py",
+            SQLITE,
+            _LATE_RENEWAL,
+            (
+                (
+                    "a seen loss is forgotten",
+                    "            self.has_given_up = True\n",
+                    "            return True\n",
+                ),
+            ),
+        ),
+        (
+            "store/portable/renew.py",
+            SQLITE,
+            ("running/test_heartbeat",),
+            (
+                ("every renewal is late", "    if late:\n", "    if True:\n"),
+                (
+                    "late renewal of another's lease",
+                    "fence.unswept_leases(job_ids, keys[0].attempt, worker, using=using)",
+                    "Lease.objects.using(using).of(job_ids)",
+                ),
+            ),
+        ),
+        (
+            "store/postgres/renew.py",
+            POSTGRES,
+            ("running/test_heartbeat",),
+            (("every renewal is late, in SQL", " if late else now_sql", ""),),
+        ),
+        (
+            "store/settle/settle.py",
+            POSTGRES,
+            _GIVEN_UP,
+            (
+                ("given-up report is written", "if each.report.has_given_up and", "if False and"),
+                (
+                    "given-up report is written with a claim",
+                    "report.has_given_up or isinstance",
+                    "isinstance",
+                ),
+            ),
+        ),
+        (
+            "store/maintenance/lease_grace.py",
+            POSTGRES,
+            _GRACE,
+            (
+                (
+                    "no grace",
+                    "self._noticed_at.get(lease, now) + lease.grace",
+                    "self._noticed_at.get(lease, now)",
+                ),
+                (
+                    "notice of an earlier lease counts",
+                    "lease.notice_from <= noticed_at <= now",
+                    "noticed_at <= now",
+                ),
+                (
+                    "notice from the future counts",
+                    "lease.notice_from <= noticed_at <= now",
+                    "lease.notice_from <= noticed_at",
+                ),
+                ("stored notice is ignored", "earlier.get(lease, stored)", "earlier.get(lease)"),
+                ("notice is not remembered", "earlier.get(lease, stored)", "stored"),
+                ("notice despite a locked table", '.filter(pk=UNUSED_ID).update(worker="")', ""),
+                ("notice without a write", "        if has_written:\n", "        if True:\n"),
+            ),
+        ),
+        (
+            "store/maintenance/expire.py",
+            SQLITE,
+            _GRACE,
+            (
+                (
+                    "sweep ends a lease that it has not checked",
+                    "leases.expired(spared.checked_at).exclude",
+                    "leases.exclude",
+                ),
+            ),
+        ),
+        (
+            "worker/running/state.py",
+            POSTGRES,
+            _OUTAGES,
+            (("given-up attempt commits", "            raise LeaseGone\n", "            return\n"),),
+        ),
+        (
+            "worker/running/once.py",
+            POSTGRES,
+            _OUTAGES,
+            (("given-up attempt ends its once() block", "if self._switch.has_given_up:", "if False:"),),
+        ),
+        (
+            "worker/maintenance/takeover.py",
+            SQLITE,
+            _TAKEOVER,
+            (
+                ("take-over of a living worker", "system.is_process_gone(self.pid) and not", "not"),
+                ("take-over beside a subprocess", " and not system.has_living_descendants(self.pid)", ""),
+                (
+                    "take-over from another container",
+                    "(trusts_name or activity.process_scope == scope)",
+                    "True",
+                ),
+                ("take-over of a worker's long lease", "if is_lengthened(neighbour.lease):", "if False:"),
+                ("take-over of a job's long lease", " if key not in activity.with_own_lease", ""),
+            ),
+        ),
+        (
+            "worker/hand_on.py",
+            SQLITE,
+            _STUCK,
+            (
+                ("exit shortens a worker's long lease", " or is_lengthened(runtime.options.lease)", ""),
+                ("exit shortens a job's long lease", " if job.lease_seconds is None", ""),
+            ),
+        ),
+    )
+    for name, old, new in changes
+]
+
 MUTANTS = [
     *FENCE,
     *SWEEP,
@@ -976,6 +1137,7 @@ MUTANTS = [
     *SEQUENCES,
     *SEQUENCE_STATEMENT,
     *PERMITS,
+    *RECOVERY,
 ]
 
 
