@@ -28,6 +28,7 @@ class LeaseOracles:
         self._lease_seconds: dict[str, float] = {}  # of the workers that have a row
         self._registered_at: dict[str, int] = {}
         self._saw_loss: set[tuple[str, int, str]] = set()
+        self._overdue: set[tuple[str, int, str]] = set()
         self._commits: list[int] = []
 
     # What happens.
@@ -44,6 +45,10 @@ class LeaseOracles:
     def handler_saw_loss(self, key: AttemptKey, worker: str) -> None:
         """Note that a handler has been told that its lease is lost."""
         self._saw_loss.add((key.job_id.hex, key.attempt, worker))
+
+    def handler_is_overdue(self, key: AttemptKey, worker: str) -> None:
+        """Note that a worker reports a timeout without waiting for the handler, whose result it ignores."""
+        self._overdue.add((key.job_id.hex, key.attempt, worker))
 
     def committed(self) -> None:
         """Note that the database has taken a write."""
@@ -62,8 +67,11 @@ class LeaseOracles:
                 self._world.oracles.says("frozen", f"{what} was renewed after a freeze past its lease")
 
     def recorded(self, job: str, old: Row, outcome: AttemptOutcome, what: str) -> None:
-        """Check that the handler had not seen the loss. A timeout is reported without waiting for it."""
-        if (job, old.attempt, old.worker) in self._saw_loss and outcome is not AttemptOutcome.TIMED_OUT:
+        """Check that the handler had not seen the loss."""
+        attempt = job, old.attempt, old.worker
+        if attempt in self._saw_loss and (
+            attempt not in self._overdue or outcome is AttemptOutcome.SUCCEEDED
+        ):
             self._world.oracles.says("given-up", f"{outcome.value} is recorded for {what}")
 
     def swept(self, job: str, old: Row, what: str) -> None:
