@@ -33,6 +33,7 @@ from tests.worker.recovery.support import (
 from tests.worker.support import (
     SHORT_LEASE,
     attempt_history,
+    end_lease,
     freeze_with_live_lease,
     reload_job,
     start_blocking_job,
@@ -42,6 +43,11 @@ from tests.worker.support import (
 )
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+
+LONG_GRACE = {
+    "django_backwave.store.maintenance.lease_grace.GRACE_SECONDS": 600,
+    "django_backwave.store.maintenance.lease_grace.MAX_SHARE_OF_LEASE": 600,
+}
 
 RAN_ONCE = [(1, "succeeded")]
 RAN_AGAIN = [(1, "abandoned"), (2, "succeeded")]
@@ -95,11 +101,7 @@ def test_server_that_is_down_for_longer_than_the_lease_repeats_no_job(tmp_path, 
 @pytest.mark.only_on("postgres")
 def test_outcome_is_not_written_while_its_lapsed_lease_cannot_be_renewed(tmp_path):
     """The fence is the same: only the late renewal makes the report writable."""
-    long_grace = {
-        "django_backwave.store.maintenance.lease_grace.GRACE_SECONDS": 600,
-        "django_backwave.store.maintenance.lease_grace.MAX_SHARE_OF_LEASE": 600,
-    }
-    with worker(*SHORT_LEASE, overrides=NEVER_FROZEN | long_grace) as holder:
+    with worker(*SHORT_LEASE, overrides=NEVER_FROZEN | LONG_GRACE) as holder:
         running = start_blocking_job(tmp_path / "job")
         wait_for_row_of_holder(running.job)
         with renewals_failing():
@@ -113,6 +115,23 @@ def test_outcome_is_not_written_while_its_lapsed_lease_cannot_be_renewed(tmp_pat
         wait_for_state(running.job, JobState.SUCCEEDED)
 
     assert attempt_history(running.job) == RAN_ONCE
+
+
+@pytest.mark.only_on("postgres")
+def test_atomic_job_with_one_attempt_does_not_start_again_after_the_fence_has_refused_it(tmp_path):
+    with worker(*BRIEF_LEASE, overrides=NEVER_FROZEN | LONG_GRACE) as holder:
+        running = start_blocking_job(tmp_path / "job", "wait_for_go_file_atomically", max_attempts=1)
+        wait_for_row_of_holder(running.job)
+        with renewals_failing():
+            wait_for_lease_expiry(running.job)
+            running.go()
+            holder.wait_for(f"job={running.job.pk}", "outcome=stale")
+
+    end_lease(running.job)
+    run_worker("--drain")
+
+    assert reload_job(running.job).job_state is JobState.DEAD_LETTERED
+    assert running.journal == ["started 1"]
 
 
 @contextmanager
