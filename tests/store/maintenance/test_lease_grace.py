@@ -57,7 +57,8 @@ def test_lease_gets_its_grace_after_an_outage(job, sweep, back_at, is_new_worker
     sweep(44)
 
     assert not sweep(back_at, is_new_worker=is_new_worker)
-    assert not sweep(back_at + 9.9, is_new_worker=is_new_worker)
+    assert not sweep(back_at + 5, is_new_worker=is_new_worker)
+    assert not sweep(back_at + 9.5, is_new_worker=is_new_worker)
     assert sweep(back_at + 10, is_new_worker=is_new_worker)
 
 
@@ -73,20 +74,27 @@ def test_notice_before_a_renewal_does_not_count_in_the_next_outage(job, sweep, i
     sweep(75)
     renew({job.key: None}, worker=WORKER, lease=LEASE, late=True, using="default", now=now_plus(75))
 
-    assert not sweep(200, is_new_worker=is_new_worker)
-    assert sweep(210, is_new_worker=is_new_worker)
+    assert [at for at in (200, 204, 208, 210) if sweep(at, is_new_worker=is_new_worker)] == [210]
 
 
-def test_notice_from_before_the_clock_was_set_back_is_replaced(job, sweep):
-    sweep(7200)
+@pytest.mark.parametrize("is_new_worker", [False, True])
+def test_second_outage_does_not_use_up_the_grace(job, sweep, is_new_worker):
+    assert [at for at in (75, 150, 154, 157, 158) if sweep(at, is_new_worker=is_new_worker)] == [158]
 
-    assert not sweep(75)
-    assert sweep(85)
+
+@pytest.mark.parametrize(
+    "times",
+    [(120, 180, 240, 300, 360), (75, 75, 75, 75, 75), (7200, 75, 78, 81, 84)],
+    ids=["once a minute", "clock stands still", "clock is set back"],
+)
+def test_sweeps_end_a_lease_even_if_they_cannot_tell_what_happened_between_them(job, sweep, times):
+    assert [sweep(at, is_new_worker=True) for at in times] == [False] * 4 + [True]
 
 
 def test_worker_that_lives_on_without_renewing_a_lease_cannot_prolong_its_grace(job, sweep):
     sweep(75)
     register_live_worker(lease=LEASE)
+    sweep(80)
 
     assert sweep(85)
 
@@ -128,19 +136,18 @@ def test_notice_leaves_the_rest_of_the_holders_row_alone(clock, sweep):
 
 @pytest.mark.parametrize("is_new_worker", [False, True])
 def test_grace_begins_after_a_commit_that_has_waited(job, sweep, clock, monkeypatch, is_new_worker):
-    store_current_time = lease_grace._store_current_time
+    add_to_rules = lease_grace._add_to_rules
 
     def store_and_wait_for_standby(*arguments):
         monkeypatch.undo()
-        has_written = store_current_time(*arguments)
+        has_written = add_to_rules(*arguments)
         clock.move_to(now_plus(100))
         return has_written
 
-    monkeypatch.setattr(lease_grace, "_store_current_time", store_and_wait_for_standby)
+    monkeypatch.setattr(lease_grace, "_add_to_rules", store_and_wait_for_standby)
     sweep(50)
 
-    assert not sweep(109, is_new_worker=is_new_worker)
-    assert sweep(110, is_new_worker=is_new_worker)
+    assert [at for at in (104, 109, 110) if sweep(at, is_new_worker=is_new_worker)] == [110]
 
 
 @pytest.mark.only_on("postgres")
@@ -167,5 +174,6 @@ def test_locked_row_of_the_holder_delays_only_a_sweep_that_can_write_no_other(jo
     with second_connection() as other, transaction.atomic(using=other):
         Worker.objects.using(other).select_for_update().get(name=WORKER)
         sweep(75)
+        sweep(80)
 
         assert sweep(85) is sweeper_has_row

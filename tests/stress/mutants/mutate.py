@@ -1042,25 +1042,13 @@ RECOVERY = [
             POSTGRES,
             _GRACE,
             (
-                (
-                    "no grace",
-                    "self._noticed_at.get(lease, now) + lease.grace",
-                    "self._noticed_at.get(lease, now)",
-                ),
-                (
-                    "notice of an earlier lease counts",
-                    "lease.notice_from <= noticed_at <= now",
-                    "noticed_at <= now",
-                ),
-                (
-                    "notice from the future counts",
-                    "lease.notice_from <= noticed_at <= now",
-                    "lease.notice_from <= noticed_at",
-                ),
+                ("no grace", "grace_passed < lease.grace", "grace_passed < 0"),
+                ("notice of an earlier lease counts", " and lease.notice_from <= notice.at", ""),
+                ("a second outage uses up the grace", "0 < gap <= MAX_GAP_SECONDS", "0 < gap"),
                 ("stored notice is ignored", "earlier.get(lease, stored)", "earlier.get(lease)"),
                 ("notice is not remembered", "earlier.get(lease, stored)", "stored"),
                 ("notice despite a locked table", '.filter(pk=UNUSED_ID).update(worker="")', ""),
-                ("notice without a write", "        if has_written:\n", "        if True:\n"),
+                ("notice without a write", "if not has_written:", "if False:"),
             ),
         ),
         (
