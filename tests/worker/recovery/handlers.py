@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from django.db.models import F
+
 from django_backwave import JobContext, job
 from tests.app.models import Account, Entry
 from tests.support.processes import append_line, wait_until
@@ -140,6 +142,13 @@ def hang_beside_a_daemon(context, folder: str) -> None:
         )
     append_line(Path(folder) / "journal", f"started {context.attempt}")
     time.sleep(3600 if context.attempt == 1 else 0)
+
+
+@job(takes_context=True)
+def wait_in_a_query(context, folder: str) -> None:
+    """Add a cent to each account, in one statement that waits for their locks."""
+    append_line(Path(folder) / "journal", f"started {context.attempt}")
+    Account.objects.update(cents=F("cents") + 1)
 
 
 @job(takes_context=True, process=True)

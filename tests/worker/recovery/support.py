@@ -17,6 +17,8 @@ from django.db import connection, connections, transaction
 from django_backwave.models import Job, Worker
 from django_backwave.models.worker import PROCESS_SCOPE_KEY
 from django_backwave.store.database import clock
+from tests.app.models import Account
+from tests.store.races import has_lock_waiters
 from tests.support.factories import ready_job, second_connection
 from tests.support.processes import Process, is_alive, read_journal, wait_until
 from tests.worker import support
@@ -76,6 +78,18 @@ def job_with_daemon(folder: Path, handler: str = "hang_beside_a_daemon") -> Iter
         if is_alive(running.pid):
             with suppress(ProcessLookupError):
                 os.kill(running.pid, signal.SIGKILL)
+
+
+@contextmanager
+def job_waiting_in_a_query(folder: Path) -> Iterator[RecoveryJob]:
+    """Give a running job whose statement can't end before the block does."""
+    Account.objects.create(cents=0)
+    with second_connection() as other, transaction.atomic(using=other):
+        Account.objects.using(other).update(cents=100)
+        running = RecoveryJob(folder, "wait_in_a_query")
+        running.wait_for("started 1")
+        wait_until(has_lock_waiters)
+        yield running
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from tests.worker.overrides import QUICK_TAKEOVER
 from tests.worker.recovery.support import (
     END_OTHER_SESSIONS,
     RecoveryJob,
+    job_waiting_in_a_query,
     job_with_daemon,
     kill_holder,
     move_holder_to_another_container,
@@ -65,9 +66,10 @@ def test_job_of_a_killed_worker_runs_again_without_waiting_for_its_lease(tmp_pat
         kill_holder(killed, running.job)
     running.go()
 
-    successor = run_worker("--drain", overrides=QUICK_TAKEOVER)
+    with worker(overrides=QUICK_TAKEOVER) as successor:
+        successor.wait_for("action=taking_over")
+        wait_for_state(running.job, JobState.SUCCEEDED)
 
-    assert successor.lines_with("action=taking_over")
     assert attempt_history(running.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
@@ -123,6 +125,18 @@ def test_job_is_taken_over_only_after_its_subprocess_has_ended(tmp_path, handler
         os.kill(running.pid, signal.SIGKILL)
         wait_until(lambda: not is_alive(running.pid))
         wait_until(lambda: drain() and attempt_history(running.job))  # a runner may need a moment to end
+
+    assert attempt_history(running.job) == [(1, "abandoned"), (2, "succeeded")]
+
+
+@pytest.mark.only_on("postgres")  # MariaDB may end a lock wait whose client is gone
+def test_job_is_taken_over_only_after_its_query_has_ended(tmp_path):
+    with worker(*LONG_LEASE) as killed, job_waiting_in_a_query(tmp_path / "job") as running:
+        kill_holder(killed, running.job)
+
+        assert_drain_leaves_lease_alone(running.job)
+
+    wait_until(lambda: drain() and attempt_history(running.job))
 
     assert attempt_history(running.job) == [(1, "abandoned"), (2, "succeeded")]
 

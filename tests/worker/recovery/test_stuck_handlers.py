@@ -11,7 +11,13 @@ import pytest
 from django_backwave.worker.hand_on import LAST_LEASE_SECONDS
 from tests.support.databases import child_environment
 from tests.support.processes import WAIT_TIMEOUT, is_alive
-from tests.worker.recovery.support import job_with_daemon, only_on_linux, seconds_left, worker
+from tests.worker.recovery.support import (
+    job_waiting_in_a_query,
+    job_with_daemon,
+    only_on_linux,
+    seconds_left,
+    worker,
+)
 from tests.worker.support import attempt_history, reload_job, start_blocking_job
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), only_on_linux]
@@ -21,12 +27,13 @@ PATIENT_EXIT = {
     "django_backwave.worker.maintenance.takeover.DEFAULT_LEASE_SECONDS": 3600,
     "django_backwave.worker.processes.termination.EXIT_GRACE_SECONDS": 60,
     "django_backwave.worker.hand_on.WRITE_TIMEOUT_SECONDS": 60,
+    "django_backwave.worker.hand_on.STATEMENT_WAIT_SECONDS": 30,
     "django_backwave.worker.hand_on.EXIT_DEADLINE_SECONDS": 60,
 }
 
 
-def impatient_worker(lease=3600):
-    return worker("--lease", str(lease), "--shutdown-timeout", "0", overrides=PATIENT_EXIT)
+def impatient_worker(lease=3600, overrides=PATIENT_EXIT):
+    return worker("--lease", str(lease), "--shutdown-timeout", "0", overrides=overrides)
 
 
 def stop_worker(process):
@@ -67,6 +74,15 @@ def test_lease_stays_while_a_subprocess_outlives_the_exit(tmp_path):
         stop_worker(old)
 
         assert is_alive(stuck.pid)
+        assert seconds_left(stuck.job) > 100 * LAST_LEASE_SECONDS
+
+
+@pytest.mark.only_on("postgres", "mysql")
+def test_lease_stays_while_a_query_outlives_the_exit(tmp_path):
+    briefly = PATIENT_EXIT | {"django_backwave.worker.hand_on.STATEMENT_WAIT_SECONDS": 0.3}
+    with impatient_worker(overrides=briefly) as old, job_waiting_in_a_query(tmp_path / "job") as stuck:
+        stop_worker(old)
+
         assert seconds_left(stuck.job) > 100 * LAST_LEASE_SECONDS
 
 
