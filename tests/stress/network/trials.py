@@ -5,6 +5,7 @@ Left to itself, TCP would wait for a quarter of an hour or for two hours, so the
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -113,7 +114,7 @@ def test_other_worker_finishes_all_jobs_after_a_host_vanishes_holding_a_lock(sho
         shop.wait_for_an_update()
         _, healthy = shop.worker("--lease=10")
         host.lose_all(shop.server.host)
-        lost.end()
+        lost.send(signal.SIGSTOP)  # if it were killed, the other worker would see that, and take over
     shop.run(f"for _ in range({SLOTS}): take_from_stock.enqueue('tea', 1)\nsend_mail.enqueue()")
 
     wait_for_successes(healthy, 1 + SLOTS + 1)
