@@ -4,7 +4,7 @@ A server goes on with a statement whose client has died, and outside a transacti
 shows whose statement it is, least of all behind a pooler. So any that is old enough counts.
 """
 
-from django.db import connections
+from django.db import connections, transaction
 
 _ON_POSTGRES = """
     SELECT 1 FROM pg_stat_activity
@@ -25,6 +25,9 @@ def has_statement_older_than(seconds: float, *, using: str) -> bool:
     connection = connections[using]
     if connection.vendor == "sqlite":  # its statements end with their process
         return False
-    with connection.cursor() as cursor:
+    with transaction.atomic(using=using), connection.cursor() as cursor:
+        if connection.vendor == "postgresql":
+            # Drop Django's ``assume_role``, which hides the statements of the login role's sessions.
+            cursor.execute("SET LOCAL ROLE NONE")
         cursor.execute(_ON_POSTGRES if connection.vendor == "postgresql" else _ON_MYSQL, [seconds])
         return cursor.fetchone() is not None
