@@ -1,15 +1,16 @@
 """What each measure means for a user. These sentences have no figures, so they hold after any run."""
 
 TAKEAWAYS = {
-    "failures": "pgqueuer takes over from a dead or frozen worker sooner than we do by default, and "
-    "procrastinate's reliable setup sometimes does.\n"
+    "failures": "By default we take over from a killed worker sooner than the others, but only on the same "
+    "Linux host, and otherwise after the lease, as at a freeze.\n"
+    "pgqueuer and procrastinate's reliable setup take over from a frozen worker sooner than we do.\n"
     "The table leaves out pgqueuer with a connection pool, which in one trial of the outages wrote no row "
     "twice, but failed one job.\n"
-    "In their reliable setups, Celery and procrastinate resume sooner after a deploy, and Celery, whose "
-    "Redis stays up, writes once in both outages.\n"
-    "With our defaults, an outage that outlasts `LEASE` repeats every running job, while a longer lease "
-    "delays recovery from a crash.\n"
-    "`--take-over` avoids that delay after a crash, but not after a freeze.\n"
+    "In their reliable setups, Celery and procrastinate resume about as soon as we do after a deploy, and "
+    "Celery, whose Redis stays up, also writes once in both outages.\n"
+    "In our outages, only the job whose own write has failed runs again, but async jobs and "
+    "[some others](guarantees.md#an-outage-that-outlasts-the-lease) would too.\n"
+    "A longer lease delays recovery from a crash, which `--take-over` avoids, and from a freeze.\n"
     "[Atomic jobs](failures.md#atomic-jobs) write once, but a database restart repeats the running ones, "
     "and only their database writes are protected.\n"
     "A plain transaction should protect any queue's writes at `kill -9`, but not at a freeze.",

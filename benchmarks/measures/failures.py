@@ -167,7 +167,7 @@ def render_section(results: Sequence[Result]) -> str:
         "Each cell is one trial, in which each job adds one database row.\n"
         f"A freeze lasts {watch} s, and *stuck* and *lost* jobs were watched for as long.\n"
         f"A worker that exits is restarted {RESTART_SECONDS} s later on the same host, "
-        "which `--take-over` relies on.\n"
+        "which our take-over relies on.\n"
         "Times run from the start of the failure to that of the last repeat."
     )
     timers = (
