@@ -34,7 +34,7 @@ PLANS = Path(__file__).parent / "plans"
 FURTHER = 5
 
 #: Seeds that meet the rarest situations. `--coverage` tries them first, which saves it 300 others.
-RARE = (238, 243, 261, 345, 391, 93, 998)
+RARE = (93, 238, 243, 261, 345, 391, 998)
 
 _opened: dict[str, Any] = {}
 
