@@ -17,7 +17,7 @@ from django_backwave.store.maintenance.takeover import shorten_leases
 from django_backwave.store.running.heartbeat import renew
 from django_backwave.worker import clock
 from django_backwave.worker.maintenance.takeover import is_lengthened
-from django_backwave.worker.processes.termination import set_exit_deadline
+from django_backwave.worker.processes.termination import block_new_subprocesses, set_exit_deadline
 from django_backwave.worker.reporting.dropped_reports import call_with_timeout
 from django_backwave.worker.runtime import Runtime
 
@@ -52,9 +52,10 @@ def shorten_leases_before_exit(runtime: Runtime, stuck: Sequence[Claimed]) -> No
                 return
             set_exit_deadline(EXIT_DEADLINE_SECONDS)
             shortened = shorten_leases(job_ids, worker=worker, seconds=LAST_LEASE_SECONDS, using=using)
-            if system.has_living_descendants(os.getpid()):  # a handler has just started one
+            if system.has_living_descendants(os.getpid()):  # a start was under way, or C code made one
                 renew(dict.fromkeys(shortened), worker=worker, lease=runtime.options.lease, using=using)
 
+    block_new_subprocesses()
     call_with_timeout(shorten, WRITE_TIMEOUT_SECONDS)
 
 

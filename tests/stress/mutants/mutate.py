@@ -1098,6 +1098,7 @@ RECOVERY = [
             (
                 ("exit shortens a worker's long lease", " or is_lengthened(runtime.options.lease)", ""),
                 ("exit shortens a job's long lease", " if job.lease_seconds is None", ""),
+                ("a subprocess starts after the exit's last check", "    block_new_subprocesses()\n", ""),
             ),
         ),
     )

@@ -6,6 +6,7 @@ import asyncio
 import ctypes
 import os
 import subprocess
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +14,7 @@ from pathlib import Path
 from django.db.models import F
 
 from django_backwave import JobContext, job
+from django_backwave.worker import worker as worker_module
 from tests.app.models import Account, Entry
 from tests.support.processes import append_line, wait_until
 
@@ -154,3 +156,29 @@ def wait_in_a_query(context, folder: str) -> None:
 @job(takes_context=True, process=True)
 def hang_beside_a_daemon_in_a_runner(context, folder: str) -> None:
     hang_beside_a_daemon.func(context, folder)
+
+
+@job
+def start_subprocesses_just_before_the_exit(folder: str) -> None:
+    """Hang, and try each way to start a program once the worker has shortened the lease."""
+    shorten = worker_module.shorten_leases_before_exit
+
+    def touch(name: str) -> list[str]:
+        return ["/usr/bin/touch", f"{folder}/{name}.ran"]
+
+    starts = [
+        lambda: subprocess.call(touch("subprocess")),
+        lambda: os.system(" ".join(touch("system"))),  # noqa: S605
+        lambda: os.waitpid(os.posix_spawn("/usr/bin/touch", touch("posix_spawn"), {}), 0),
+        lambda: os.spawnv(os.P_WAIT, "/usr/bin/touch", touch("fork")),  # noqa: S606
+    ]
+
+    def shorten_and_start(*arguments) -> None:
+        shorten(*arguments)
+        for thread in [threading.Thread(target=start) for start in starts]:
+            thread.start()
+            thread.join(0.3)
+
+    worker_module.shorten_leases_before_exit = shorten_and_start
+    append_line(Path(folder) / "journal", "started 1")
+    time.sleep(3600)

@@ -12,6 +12,7 @@ from django_backwave.worker.hand_on import LAST_LEASE_SECONDS
 from tests.support.databases import child_environment
 from tests.support.processes import WAIT_TIMEOUT, is_alive
 from tests.worker.recovery.support import (
+    RecoveryJob,
     job_waiting_in_a_query,
     job_with_daemon,
     only_on_linux,
@@ -75,6 +76,17 @@ def test_lease_stays_while_a_subprocess_outlives_the_exit(tmp_path):
 
         assert is_alive(stuck.pid)
         assert seconds_left(stuck.job) > 100 * LAST_LEASE_SECONDS
+
+
+@pytest.mark.only_on("sqlite")
+def test_no_subprocess_starts_after_the_lease_was_shortened(tmp_path):
+    with impatient_worker() as old:
+        stuck = RecoveryJob(tmp_path, "start_subprocesses_just_before_the_exit")
+        stuck.wait_for("started 1")
+        stop_worker(old)
+
+    assert seconds_left(stuck.job) <= LAST_LEASE_SECONDS
+    assert list(tmp_path.glob("*.ran")) == []
 
 
 @pytest.mark.only_on("postgres", "mysql")
