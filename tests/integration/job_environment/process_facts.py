@@ -34,7 +34,8 @@ SHELL_COMMANDS = {
     "stdout": "stat -Lc %A /proc/$PPID/fd/1 /proc/$PPID/fd/2",
     "umask": "umask",
     "niceness": "nice",
-    "limits": "ulimit -a",
+    "limits": "grep -v 'file locks' /proc/self/limits",
+    "lock_limit": "grep 'file locks' /proc/self/limits",
     "directory": "pwd",
     "oom_score_adj": "cat /proc/self/oom_score_adj",
 }
