@@ -1,6 +1,6 @@
 """The tests on every Django and every Python that we support: `make test-matrix`, or `nox`.
 
-A session is one pair of them, on SQLite and on PostgreSQL: `nox -s "tests-3.12(django='5.2')"`.
+A session is one pair of them, on SQLite and on PostgreSQL: `nox -s "tests-3.15(django='5.2')"`.
 Older versions of Celery have a session each: `nox -s celery`.
 `nox -s prerelease` tries the newest pre-releases of Django and Celery, whose private parts the package uses.
 More arguments are for pytest: `nox -- tests/contract -x`.
@@ -15,7 +15,7 @@ import nox
 nox.options.default_venv_backend = "uv|virtualenv"
 nox.options.sessions = ["tests", "celery"]
 
-PYTHONS = ["3.12", "3.13", "3.14", "3.15"]
+PYTHONS = ["3.15"]
 DJANGOS = ["5.2", "6.0", "6.1"]
 
 #: The oldest that we support, and the last of each later series. The newest is in every other session.
@@ -137,7 +137,7 @@ def prerelease(session: nox.Session) -> None:
             session.run("pytest", "-q", *MIGRATE, env={"BACKWAVE_TEST_DATABASE": database})
 
 
-@nox.session(python="3.13")
+@nox.session
 def third_parties(session: nox.Session) -> None:
     """Run packages that build on Django's tasks with our backend: schedule, enqueue, work, monitor."""
     session.install("-e", ".[test]", *THIRD_PARTIES)

@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make dist
       - name: The tag names the version that was built
         run: test -f "dist/django_backwave-${GITHUB_REF_NAME#v}.tar.gz"

@@ -13,7 +13,7 @@ jobs:
   test:
     name: ${{ matrix.image || matrix.database }}
     runs-on: ubuntu-latest
-    container: python:3.13-bookworm
+    container: python:3.15-bookworm
     timeout-minutes: 45
     strategy:
       fail-fast: false
@@ -39,7 +39,7 @@ jobs:
   mysql:
     name: the guarantees and the store on MySQL
     runs-on: ubuntu-latest
-    container: python:3.13-bookworm
+    container: python:3.15-bookworm
     timeout-minutes: 45
     services:
       mysql:
@@ -62,7 +62,7 @@ jobs:
       fail-fast: false
       matrix:
         include: # The oldest and the newest pair of noxfile.py.
-          - { python: "3.12", django: "5.2" }
+          - { python: "3.15", django: "5.2" }
           - { python: "3.15", django: "6.1" }
     steps:
       - uses: actions/checkout@v5
@@ -72,7 +72,7 @@ jobs:
   celery:
     name: older versions of Celery
     runs-on: ubuntu-latest
-    container: python:3.13-bookworm
+    container: python:3.15-bookworm
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
@@ -95,7 +95,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       # In a virtual environment, as users have it: on Windows its python.exe is only a launcher.
       - run: python -m venv .venv
       - run: ${{ matrix.python }} -m pip install --editable '.[test]'

@@ -47,7 +47,7 @@ def _settings_package() -> Iterator[tuple[str, Path]]:
     parents = (getattr(settings, "SETTINGS_MODULE", None) or "").split(".")[:-1]
     name = ".".join(takewhile(lambda part: part != "settings", parents))
     for folder in map(Path, getattr(sys.modules.get(name), "__path__", ())):
-        if not (_is_on_import_path(folder) or _has_entry(folder, "manage.py")):
+        if not (_is_on_import_path(folder) or (folder / "manage.py").exists()):
             yield name, folder
 
 
@@ -57,13 +57,8 @@ def _stands_alone(folder: Path) -> bool:
     An app that is not installed may be meant for another environment. The modules in a folder on the import
     path are imported under other names.
     """
-    is_app = any(_has_entry(folder, each) for each in ("apps.py", "models.py", "models", "migrations"))
+    is_app = any((folder / each).exists() for each in ("apps.py", "models.py", "models", "migrations"))
     return is_app or _is_on_import_path(folder)
-
-
-def _has_entry(folder: Path, name: str) -> bool:
-    # Before Python 3.14, ``Path.exists()`` raises for a folder that this user may not enter.
-    return os.path.exists(folder / name)
 
 
 def _is_on_import_path(folder: Path) -> bool:
@@ -76,7 +71,7 @@ def _read_package(name: str, root: Path, *, skips: Callable[[Path], bool]) -> It
         inner[:] = [
             each
             for each in inner
-            if each in ("jobs", "tasks") or _has_entry(folder / each, "__init__.py")
+            if each in ("jobs", "tasks") or (folder / each / "__init__.py").exists()
             if each != "migrations" and not is_test_module(each) and not skips(folder / each)
         ]
         for path in (folder / each for each in files if each.endswith(".py")):

@@ -21,7 +21,7 @@ def real_error[E: BaseException](error: E) -> E:
     """
     if isinstance(error, BaseExceptionGroup):
         members = [real_error(each) for each in error.exceptions]
-        if all(map(is_, members, error.exceptions)):
+        if all(map(is_, members, error.exceptions, strict=True)):
             return error
         return cast(E, error.derive(members).with_traceback(error.__traceback__))
     # With ``slots=True``, the assignment fails in the dataclass's call of ``super()``.

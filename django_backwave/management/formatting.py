@@ -10,7 +10,7 @@ def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]], empty_t
     if not rows:
         return empty_text
     widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
-    lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in (headings, *rows))
+    lines = ("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in (headings, *rows))
     return "\n".join(lines)
 
 

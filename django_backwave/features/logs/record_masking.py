@@ -69,10 +69,10 @@ def _mask_value(value: Any, depth: int = 0) -> Any:
     if issubclass(kind, dict):
         pairs = list(dict.items(value))
         masked = [(_mask_value(key, depth + 1), _mask_value(each, depth + 1)) for key, each in pairs]
-        return value if all(map(is_, chain(*masked), chain(*pairs))) else dict(masked)
+        return value if all(map(is_, chain(*masked), chain(*pairs), strict=True)) else dict(masked)
     for built_in in _COLLECTIONS:
         if issubclass(kind, built_in):
             items = list(built_in.__iter__(value))
             masked = [_mask_value(each, depth + 1) for each in items]
-            return value if all(map(is_, masked, items)) else built_in(masked)
+            return value if all(map(is_, masked, items, strict=True)) else built_in(masked)
     return value

@@ -40,11 +40,9 @@ class LockSnapshot:
 
     def any_is_held(self) -> bool:
         """Whether any lock is held, or another thread was in the middle of an import."""
-        # Two kinds of held locks are harmless: those that ``Condition.wait()`` creates for each waiting
-        # thread, and (before Python 3.13) the one that a ``Thread`` holds while it is alive.
+        # The locks that ``Condition.wait()`` creates and holds for each waiting thread are harmless.
         waiters = [each for one in self._conditions for each in vars(one).values() if isinstance(each, deque)]
-        groups = (*waiters, vars(threading.main_thread()).values())
-        harmless = {id(each) for group in groups for each in group}
+        harmless = {id(each) for group in waiters for each in group}
         return self._is_importing or any(_is_held(each) for each in self._locks if id(each) not in harmless)
 
 

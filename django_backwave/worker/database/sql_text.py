@@ -2,6 +2,7 @@
 
 import re
 from importlib import import_module
+from string.templatelib import Template
 from typing import Any
 
 # A quote or comment that is never closed reaches to the end, so that no text is scanned twice.
@@ -64,7 +65,7 @@ def render_sql(sql: Any, context: dict[str, Any]) -> str | None:
     try:
         # Ask the cursor for its connection, because psycopg2 refuses the proxy of a pool or a tracer.
         raw = context["cursor"].connection
-        if hasattr(sql, "interpolations"):  # a template string of Python 3.14
+        if isinstance(sql, Template):
             return str(import_module("psycopg.sql").as_string(sql, raw))
         return str(sql.as_string(raw) if hasattr(sql, "as_string") else sql)
     except Exception:  # if the statement is invalid, the driver raises its own error

@@ -196,10 +196,8 @@ def test_the_consumer_takes_each_message_once(rabbitmq_channel, project):
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="needs Windows")
-@pytest.mark.parametrize(("bits", "minor"), [(64, 12), (32, 13)])
-def test_worker_on_windows_rejects_32_bit_or_pre_3_13_python(monkeypatch, bits, minor):
-    python = SimpleNamespace(maxsize=2 ** (bits - 1) - 1, version_info=(3, minor, 0))
-    monkeypatch.setattr("django_backwave.system.windows.sys", python)
+def test_worker_on_windows_rejects_32_bit_python(monkeypatch):
+    monkeypatch.setattr("django_backwave.system.windows.sys", SimpleNamespace(maxsize=2**31 - 1))
 
-    with pytest.raises(CommandError, match=f"3.13 or newer, and this is a {bits}-bit Python 3.{minor}"):
+    with pytest.raises(CommandError, match="need a 64-bit Python, and this is a 32-bit one"):
         call_command("backwave_worker", "--drain")

@@ -22,7 +22,9 @@ from tests.support.postgres_server import PostgresServer
 
 ROOT = Path(__file__).resolve().parents[3]
 
-PYTHON = "python=3.13"
+# The newest that we have found for Windows on conda-forge. The package is imported here, not installed.
+PYTHON_VERSION = "3.14"
+PYTHON = f"python={PYTHON_VERSION}"
 
 # pip judges markers by the system that it runs on, so the last two, which only Windows needs, are named.
 PACKAGES = "Django cronsim psycopg[binary] celery pika pytest pytest-django pytest-xdist tzdata colorama"
@@ -67,8 +69,9 @@ class Wine:
         create = "micromamba create -qy --platform win-64 --override-channels -c conda-forge"
         subprocess.check_call([*create.split(), "-p", self._python, "-r", self._folder / "mamba", PYTHON])
         packages = self._python / "Lib" / "site-packages"
-        pip = "-m pip install -q --no-compile --platform win_amd64 --python-version 3.13 --only-binary :all:"
-        subprocess.check_call([sys.executable, *pip.split(), "--target", packages, *PACKAGES.split()])
+        pip = "-m pip install -q --no-compile --platform win_amd64 --only-binary :all:"
+        target = "--python-version", PYTHON_VERSION, "--target", packages
+        subprocess.check_call([sys.executable, *pip.split(), *target, *PACKAGES.split()])
         (packages / "sitecustomize.py").write_text(SITECUSTOMIZE)
         stamp.write_text(wanted)
 

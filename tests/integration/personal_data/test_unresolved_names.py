@@ -375,8 +375,7 @@ def test_lazy_annotation_with_secret_for_type_checkers_refuses_text(write_module
     """
     statement = "from django_backwave import Secret"
     source = handler_source(annotation, for_type_checkers=statement, header=classes)
-    if sys.version_info >= (3, 14):  # annotations are lazy without this import
-        source = source.removeprefix("from __future__ import annotations")
+    source = source.removeprefix("from __future__ import annotations")  # they are lazy without it
     module = import_module(write_module(source))
     cls = getattr(module, annotation, None)
 

@@ -442,7 +442,8 @@ def test_outcome_refused_by_the_database_does_not_prevent_the_claim(position):
     due = [ready_job() for _ in range(2)]
 
     with refusing_unstorable_text():
-        verdicts, taken = settle_then_claim([*map(make_report, jobs, given)], make_claim_request())
+        reports = [*map(make_report, jobs, given, strict=True)]
+        verdicts, taken = settle_then_claim(reports, make_claim_request())
 
     assert verdicts.pop(position) is SettleVerdict.REFUSED
     assert verdicts == [APPLIED] * 2

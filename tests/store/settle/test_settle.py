@@ -314,7 +314,7 @@ def test_success_refused_in_every_form_dead_letters_only_its_own_job(position):
     given[position] = UNSTORABLE_SUCCESS
 
     with refusing_unstorable_text():
-        verdicts = settle_reports(*map(make_report, jobs, given))
+        verdicts = settle_reports(*map(make_report, jobs, given, strict=True))
 
     assert verdicts.pop(position) is REFUSED
     assert verdicts == [APPLIED] * 2
@@ -332,9 +332,8 @@ def test_error_text_keeps_emoji_and_nul_is_stored_or_escaped():
     """An exception's text is stored as it is or, where the database refuses it, with escapes."""
     jobs = [claimed_job() for _ in range(3)]
 
-    verdicts = settle_reports(
-        *map(make_report, jobs, (failed_outcome("naïve 🎉"), failed_outcome(NUL), failed_outcome("fine")))
-    )
+    outcomes = map(failed_outcome, ("naïve 🎉", NUL, "fine"))
+    verdicts = settle_reports(*map(make_report, jobs, outcomes, strict=True))
 
     emoji, nul, fine = (attempts_of(job)[0].message for job in jobs)
     assert (emoji, fine) == ("naïve 🎉", "fine")

@@ -12,8 +12,6 @@ from django_backwave.testing import run_jobs
 pytestmark = [
     pytest.mark.django_db,
     pytest.mark.extra_on("postgres", "mysql"),
-    # Python 3.12.1 can't format an `ApiError`, and pytest's log handler fails the test for that.
-    pytest.mark.usefixtures("without_logging"),
 ]
 
 
