@@ -75,7 +75,7 @@ def describe_revision(source: Path, *, python: str | Path = PYTHON) -> str:
             [*git, "log", "-1", "--format=%h", "--", "django_backwave"], text=True, stderr=subprocess.DEVNULL
         )
         changed = subprocess.check_output([*git, "status", "--porcelain", "--", "django_backwave"], text=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return version
     return f"{version} ({commit.strip()}{'-dirty' if changed else ''})" if commit else version
 

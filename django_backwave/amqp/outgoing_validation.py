@@ -119,7 +119,7 @@ def _encode_body(body: Any, content_type: str, content_encoding: str) -> dict[st
 def _require_json(data: bytes, charset: str) -> None:
     try:
         decode_json(content.decode_text(data, charset))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidMessage(
             f"The body {short_repr(data)} is not JSON, which its content_type says. Name its type, such as "
             'content_type="application/octet-stream".'

@@ -45,7 +45,7 @@ def find_configuration_problem() -> tuple[str, str] | None:
     for index, key in enumerate(keys):
         try:
             Fernet(key)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return f"{setting}[{index}] must be 32 bytes in URL-safe base64.", HOW_TO_MAKE_KEY
     return None
 
@@ -90,7 +90,7 @@ def are_equal_calls(one: str, other: str) -> bool:
     """Whether two stored calls have the same arguments, although equal secrets have different ciphertexts."""
     try:
         return one == other or _comparable_call(one) == _comparable_call(other)
-    except (ValueError, RecursionError):  # a key is missing, or a row is damaged
+    except ValueError, RecursionError:  # a key is missing, or a row is damaged
         return False
 
 

@@ -101,7 +101,7 @@ def find_imports(module: ModuleType, statements: Callable[[ast.AST], Iterable[as
     """
     try:
         tree = ast.parse(inspect.getsource(module))
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return
     for node in statements(tree):
         if isinstance(node, ast.Import):

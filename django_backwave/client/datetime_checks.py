@@ -91,7 +91,7 @@ def check_datetime(value: object, what: str) -> datetime:
         )
     try:
         return to_utc(value)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise ValueError(f"{what} must be a datetime that exists in UTC, got {short_repr(value)}.") from None
 
 
@@ -103,7 +103,7 @@ def _to_utc_or_raise(value: datetime, what: str) -> datetime:
         )
     try:
         return to_utc(value)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise InvalidJob(
             f"{what} must be a datetime that exists in UTC, between the years 1 and 9999; "
             f"got {short_repr(value)}."

@@ -193,5 +193,5 @@ def _validate_fields(values: Any) -> dict[str, Any]:
 def _is_canonical_uuid(value: Any) -> bool:
     try:
         return bool(str(UUID(value)) == value)
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return False

@@ -22,7 +22,7 @@ def rabbitmq_from_url(url: str) -> dict[str, Any]:
     try:
         parts = urlsplit(url.strip())
         port, host = parts.port or _PORTS[parts.scheme], parts.hostname
-    except (AttributeError, KeyError, ValueError):
+    except AttributeError, KeyError, ValueError:
         raise _invalid_url_error("is not of this form") from None
     if not host or parts.scheme not in _PORTS or "@" in parts.path or parts.fragment:
         raise _invalid_url_error("is not of this form")

@@ -98,7 +98,7 @@ class JSONTextField(_ExactCollationMixin, _AnyTextField):
         """Decode the stored JSON. Invalid JSON is returned as ``BrokenJSON``, so the row stays readable."""
         try:
             return None if value is None else decode_json(value)
-        except (RecursionError, TypeError, ValueError):
+        except RecursionError, TypeError, ValueError:
             return BrokenJSON(value)
 
     def get_prep_value(self, value: Any) -> str | None:

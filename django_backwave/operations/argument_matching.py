@@ -73,7 +73,7 @@ class ArgumentMatcher:
         """Whether a stored payload has one of the values."""
         try:
             args, kwargs, _ = parse_payload(payload)
-        except (ValueError, RecursionError):  # a damaged payload may still have the person's data
+        except ValueError, RecursionError:  # a damaged payload may still have the person's data
             return any(text in payload for text in self._stored_forms)
         if schema != celery.SCHEMA:
             return self._contains([*args, *kwargs.values()])
@@ -89,7 +89,7 @@ class ArgumentMatcher:
             return True
         try:
             return self._contains([json.loads(body, strict=False)])
-        except (ValueError, RecursionError):  # invalid JSON is a common reason why a message became a job
+        except ValueError, RecursionError:  # invalid JSON is a common reason why a message became a job
             return any(encode_json(text) in body or json.dumps(text) in body for text in self._strings)
 
     def _contains(self, pending: list[Any]) -> bool:

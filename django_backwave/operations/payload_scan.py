@@ -56,7 +56,7 @@ def scan_deliveries(condition: Q, *, using: str) -> Iterator[tuple[NewJob, str |
     for pk, _, payload in scan_payloads(condition & Q(name=DELIVER), using=using):
         try:
             prepared = PreparedEnqueue.loads(decode_json(payload)["args"][0])
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             logger.warning("action=not_searched job=%s database=%s: its payload can't be read", pk, using)
         else:
             yield prepared.job, prepared.database

@@ -46,7 +46,7 @@ def read_state(job_id: UUID, *, using: str) -> JobState | None:
     """
     try:
         return _select_state(job_id, using)
-    except (OperationalError, InterfaceError):
+    except OperationalError, InterfaceError:
         connection = connections[using]
         if connection.connection is None or connection.in_atomic_block or connection.is_usable():
             raise

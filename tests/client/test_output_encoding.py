@@ -44,7 +44,7 @@ VALUES = st.recursive(
 def test_any_output_is_encoded_or_refused_as_by_the_general_conversion(value):
     try:
         expected = escape_surrogates(encode_json(payload.to_plain_json(value, convert=True, any_text=True)))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         with pytest.raises(InvalidOutput):
             payload.encode_output("shop.send", value)
     else:

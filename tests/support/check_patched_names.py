@@ -90,7 +90,7 @@ def problems(source: str) -> list[tuple[int, str]]:
                 resolve_name(path)
             except AssertionError:
                 continue  # a module for another operating system
-            except (AttributeError, ImportError):
+            except AttributeError, ImportError:
                 found.add((line, f"{path} does not exist. Give its new name, or add `{ON_PURPOSE}`."))
     return sorted(found)
 

@@ -153,7 +153,7 @@ class Project:
         try:
             connection.request("GET", f"/{path}")
             return connection.getresponse().read().decode()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
         finally:
             connection.close()

@@ -286,7 +286,7 @@ def _has_no_masked_arguments(message: Any, args: str, kwargs: str) -> bool:
         from django_backwave.contrib.celery.argument_reprs import are_default_reprs
 
         return are_default_reprs(json.loads(message)["body"], args, kwargs)
-    except (ImportError, LookupError, TypeError, ValueError):  # Celery is missing, or the message is invalid
+    except ImportError, LookupError, TypeError, ValueError:  # Celery is missing, or the message is invalid
         return False
 
 

@@ -45,7 +45,7 @@ class ModelReference(NamedTuple):
         """Build a reference from the content of a ``$row`` tag. Raises LookupError or ValueError."""
         try:
             model = apps.get_model(label)
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             raise LookupError(
                 f"no installed model is named {short_repr(label)} (if it was renamed, add a proxy model with "
                 "the old name)"
@@ -97,7 +97,7 @@ def fetch_instances(
         for each in group:
             try:
                 found[each] = by_key[each.pk] if each.pk in by_key else _fetch_instance_or_raise(each, alias)
-            except (RowGone, ObjectDoesNotExist):
+            except RowGone, ObjectDoesNotExist:
                 if not may_be_gone(each):
                     raise
                 found[each] = _deleted_placeholder(each, alias)
@@ -227,7 +227,7 @@ def _normalize_pk(model: type[Model], pk: Any) -> Any:
     try:
         pairs = zip(_pk_fields(model), _pk_parts(model, pk), strict=True)
         parts = tuple(_normalize_pk_part(field, part) for field, part in pairs)
-    except (OverflowError, TypeError, ValidationError, ValueError):
+    except OverflowError, TypeError, ValidationError, ValueError:
         raise ValueError(f"Primary key that does not fit {model._meta.label}") from None
     return parts if model._meta.is_composite_pk else parts[0]
 

@@ -136,7 +136,7 @@ def _default_without_validation(field: Any, config: Mapping[str, Any]) -> Defaul
 def _has_required_parameter(factory: Any) -> bool:
     try:
         parameters = list(inspect.signature(factory).parameters.values())
-    except (TypeError, ValueError):  # None, or a built-in class
+    except TypeError, ValueError:  # None, or a built-in class
         return False
     return any(each.default is each.empty and each.kind < each.VAR_POSITIONAL for each in parameters)
 

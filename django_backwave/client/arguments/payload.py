@@ -65,7 +65,7 @@ class PlainJSONEncoder(json.JSONEncoder):
                 or _has_only_plain_types(value, self._max_depth, SizeBudget(max_bytes))
             ):
                 return self.encode(value)
-        except (ValueError, TooLarge):  # the caller's own conversion names the fault, such as a cycle
+        except ValueError, TooLarge:  # the caller's own conversion names the fault, such as a cycle
             pass
         return None
 

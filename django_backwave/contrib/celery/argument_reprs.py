@@ -20,7 +20,7 @@ def are_default_reprs(body: Any, args: str, kwargs: str) -> bool:
     try:
         *values, links = json.loads(body)
         default_reprs = [saferepr(each, MAX_REPR_LENGTH) for each in values]
-    except (LookupError, RecursionError, TypeError, ValueError):
+    except LookupError, RecursionError, TypeError, ValueError:
         return False
     same = [each.translate(_WITHOUT_BRACKETS) for each in default_reprs] == [
         each.translate(_WITHOUT_BRACKETS) for each in (args, kwargs)

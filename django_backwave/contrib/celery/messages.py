@@ -173,5 +173,5 @@ def read_stored_expiry(payload: str, requeued_at: datetime | None) -> datetime |
     try:
         message = Message.loads(decode_json(payload)["kwargs"]["message"], name="", queue="")
         return message.expiry_after_requeue(requeued_at)
-    except (LookupError, TypeError, ValueError):  # a worker reports the damaged message
+    except LookupError, TypeError, ValueError:  # a worker reports the damaged message
         return None

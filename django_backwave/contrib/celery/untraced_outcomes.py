@@ -134,7 +134,7 @@ def _store_final_result(job: Job, *, killed: bool, requeued: bool) -> None:
     error = GiveUp(job.cause) if job.name in app.tasks else NotRegistered(job.name)
     try:
         request = message.request(requeued=requeued)
-    except (ContentDisallowed, DecodeError):  # the body can't be decoded, so the task's links are unknown
+    except ContentDisallowed, DecodeError:  # the body can't be decoded, so the task's links are unknown
         if cancelled:
             app.backend.mark_as_revoked(message.id, "revoked")
         else:

@@ -12,7 +12,7 @@ def definition_parts(row: ScheduleRow) -> dict[str, Any]:
     try:
         call = decode_json(row.call or "")
         arguments, occurrence = [call["args"], call["kwargs"]], call["occurrence"]
-    except (LookupError, TypeError, ValueError, RecursionError):  # the row was damaged by hand
+    except LookupError, TypeError, ValueError, RecursionError:  # the row was damaged by hand
         arguments, occurrence = [row.call], None
     return {
         "job": row.job_name,

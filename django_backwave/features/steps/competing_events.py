@@ -30,7 +30,7 @@ def _parse_receive_calls(module: str) -> list[set[str] | None]:
     """
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
-    except (KeyError, OSError, SyntaxError, TypeError):
+    except KeyError, OSError, SyntaxError, TypeError:
         return []
     waits: list[set[str] | None] = []
     for node in ast.walk(tree):

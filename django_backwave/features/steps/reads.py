@@ -133,5 +133,5 @@ def summarize_loop(mark: Any) -> LoopSummary | None:
             last_finished=str(LoopRows(detail["model"], [position.after])) if position.after else "",
             failed_at=str(detail.get("failed_at", "")),
         )
-    except (LookupError, OverflowError, RecursionError, TypeError, ValueError):
+    except LookupError, OverflowError, RecursionError, TypeError, ValueError:
         return None

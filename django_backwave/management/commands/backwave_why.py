@@ -41,7 +41,7 @@ class Command(ExitCodeCommand):
             answer = why(job, using=using) if name is None else schedules.why(name, using=using)
         except ValueError as error:
             raise CommandError(str(error), returncode=2) from None
-        except (DatabaseError, ConnectionDoesNotExist):
+        except DatabaseError, ConnectionDoesNotExist:
             # Raise a clearer error if the database is unusable. This check runs only after a failure,
             # because it would block on a locked table.
             with in_schema_of_jobs([using], notify=None):

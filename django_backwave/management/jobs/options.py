@@ -107,7 +107,7 @@ def default_actor() -> str:
     """Return the operating system's user and host, and this command's name."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         user = "unknown"
     return f"{user}@{socket.gethostname()} (backwave_jobs)"[:ACTOR_LENGTH]
 

@@ -173,7 +173,7 @@ class WorkerBuilder:
             self.supervisor_channel.send_loaded()
         try:
             yield
-        except (CommandError, DatabaseError, InterfaceError):
+        except CommandError, DatabaseError, InterfaceError:
             if self.supervisor_channel is not None:
                 self.supervisor_channel.send_no_database()
             raise

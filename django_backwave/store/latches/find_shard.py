@@ -41,7 +41,7 @@ def locate_jobs(ids: Collection[UUID], aliases: Iterable[str]) -> Iterator[tuple
         try:
             with nullcontext() if in_transaction else fail_if_unresponsive(alias):
                 found = dict(_locate_in_database(ids, alias))
-        except (DatabaseError, InterfaceError):
+        except DatabaseError, InterfaceError:
             if in_transaction:  # the caller's transaction is now broken, so the caller must see the error
                 raise
             continue

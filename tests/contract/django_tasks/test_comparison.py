@@ -174,7 +174,7 @@ def observe(settings, db, received_signals):
         try:
             defined = task(**case.decorator or {})(case.function)
             result = defined.using(**case.using or {}).enqueue(*case.args, **case.kwargs or {})
-        except (TypeError, ValueError, InvalidTask):
+        except TypeError, ValueError, InvalidTask:
             return {"status": "refused"}
         if backend_path == OURS:
             run_jobs(raise_errors=False)

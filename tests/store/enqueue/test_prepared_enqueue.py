@@ -445,7 +445,7 @@ def test_resolve_agrees_with_a_racing_enqueue(plain):
                 insert_one(given[number].job, using="default", now=NOW)
             else:
                 execute_prepared(given[number])
-        except (IntegrityError, OperationExpired):
+        except IntegrityError, OperationExpired:
             return False
         return True
 

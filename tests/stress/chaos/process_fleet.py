@@ -250,6 +250,6 @@ def memory_megabytes(pid: int) -> float:
     """Return how many megabytes a process has in memory, 0 where nobody tells."""
     try:
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20

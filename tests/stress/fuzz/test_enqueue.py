@@ -41,7 +41,7 @@ options = st.fixed_dictionaries(
 def make_backoff_or_none(draw: Any) -> Backoff | None:
     try:
         return Backoff(base=draw, cap=draw, jitter=draw)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

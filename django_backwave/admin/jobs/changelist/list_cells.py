@@ -166,7 +166,7 @@ def format_arguments(payload: str, *, is_celery: bool = False) -> str:
         call = unescape_payload(decode_json(payload))
         named = (f"{name}={_format_truncated_argument(value)}" for name, value in call["kwargs"].items())
         return _to_single_line(", ".join([*map(_format_truncated_argument, call["args"]), *named]))
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
+    except AttributeError, KeyError, RecursionError, TypeError, ValueError:
         text = payload.removeprefix('{"args":[').removeprefix('],"kwargs":{')
         return _to_single_line(text.removeprefix(f'],"kwargs":["{TYPED}",{{'))
 

@@ -29,7 +29,7 @@ class SinceFilter(InputFilter):
             parse_timestamp(value)
         except ValidationError:
             rule = _("The clocks of %(zone)s skip or repeat this time. Add its offset, such as +01:00.")
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             rule = _("Type a date or a time in %(zone)s, with the year first, such as %(example)s.")
         else:
             return ""
