@@ -12,6 +12,7 @@ from django_backwave.testing import run_jobs
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import (
     EVERYONE,
+    HAS_SCHEMAS,
     active_tenant,
     as_tenant,
     call_as_everyone,
@@ -70,10 +71,11 @@ def test_key_that_the_prefix_makes_too_long_is_refused():
         jobs.report_tenant.using(key="x" * 255).enqueue()
 
 
-@pytest.mark.parametrize(
-    "name",
-    ["acme/eu", "ACME", "acm", "acme ", " acme", "acm_", "%", "äcme", "schedule:stored:acme", "code:x"],
-)
+SIMILAR_NAMES = ["ACME", "acm", "acme ", " acme", "acm_", "%", "äcme", "schedule:stored:acme", "code:x"]
+
+
+# django-tenants refuses a schema with a slash in its name.
+@pytest.mark.parametrize("name", SIMILAR_NAMES if HAS_SCHEMAS else [*SIMILAR_NAMES, "acme/eu"])
 def test_tenant_with_a_similar_name_or_a_wildcard_reaches_only_its_own_jobs(name):
     create_tenant(name)
     with as_tenant("acme"):
