@@ -2,7 +2,7 @@
 
 import json
 import subprocess
-from contextlib import suppress
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import urlopen
 
@@ -56,11 +56,13 @@ def query_prometheus(django_db_setup, live_server, tmp_path, clock):
     address = f"127.0.0.1:{free_port()}"
 
     def ask(query):
-        with (
-            suppress(OSError),
-            urlopen(f"http://{address}/api/v1/query?{urlencode({'query': query})}") as answer,
-        ):
-            return [float(each["value"][1]) for each in json.load(answer)["data"]["result"]]
+        try:
+            with urlopen(f"http://{address}/api/v1/query?{urlencode({'query': query})}") as answer:
+                return [float(each["value"][1]) for each in json.load(answer)["data"]["result"]]
+        except HTTPError as refusal:  # the server is still starting
+            refusal.close()
+        except OSError:
+            pass
         return []
 
     with subprocess.Popen(
