@@ -6,7 +6,7 @@ TAKEAWAYS = {
     "pgqueuer and procrastinate's reliable setup take over from a frozen worker sooner than we do.\n"
     "The table leaves out pgqueuer with a connection pool, which in one trial of the outages wrote no row "
     "twice, but failed one job.\n"
-    "In their reliable setups, Celery and procrastinate resume about as soon as we do after a deploy, and "
+    "In their reliable setups, Celery and procrastinate resume a few seconds sooner after a deploy, and "
     "Celery, whose Redis stays up, also writes once in both outages.\n"
     "In our outages, only the job whose own write has failed runs again, but async jobs and "
     "[some others](guarantees.md#an-outage-that-outlasts-the-lease) would too.\n"
