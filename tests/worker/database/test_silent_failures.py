@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from django.db import NotSupportedError, connection, connections, transaction
+from django.db import Error, NotSupportedError, connection, connections, transaction
 
 from django_backwave import system
 from django_backwave.core.states import JobState
@@ -111,6 +111,15 @@ def query_as_job(made, job=None, sql="SELECT 1"):
             return cursor.fetchone()[0]
     finally:
         safeguards.current_attempt.reset(token)
+
+
+def test_cursor_of_a_closed_connection_raises_the_drivers_own_error():
+    with open_worker_connection() as made:
+        cursor = made.cursor()
+        made.close()
+
+        with pytest.raises(Error):
+            cursor.execute("SELECT 1")
 
 
 def test_terminate_sessions_ends_only_the_given_attempts_session():
