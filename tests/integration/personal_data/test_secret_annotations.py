@@ -5,22 +5,23 @@ from importlib import import_module
 
 import pytest
 
-from django_backwave.exceptions import InvalidArguments
+from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, use_keys
 
 pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
-IMPORTS = {
-    "evaluated": "from django_backwave import Secret",
-    "postponed": "from __future__ import annotations\nfrom django_backwave import Secret",
-}
-
 FOR_TYPE_CHECKERS = (
     "from __future__ import annotations\nimport typing\n"
     "if typing.TYPE_CHECKING:\n    from django_backwave import Secret"
 )
+
+IMPORTS = {
+    "evaluated": "from django_backwave import Secret",
+    "postponed": "from __future__ import annotations\nfrom django_backwave import Secret",
+    "for type checkers": FOR_TYPE_CHECKERS,
+}
 
 CLASSES = """
 from collections import OrderedDict, deque
@@ -238,14 +239,14 @@ def test_unvalidated_pydantic_fields_and_private_attributes_are_encrypted(define
     assert_only_secrets_are_encrypted(define(header, "a: Login", call)(), call)
 
 
-@pytest.mark.parametrize("has_keys", [True, False])
 @pytest.mark.parametrize(("parameters", "call"), ENCRYPTED)
-def test_string_is_refused_if_only_type_checkers_import_secret(define, settings, parameters, call, has_keys):
-    if not has_keys:
-        use_keys(settings)
+def test_process_without_keys_refuses_a_secret_that_only_type_checkers_import(
+    define, settings, parameters, call
+):
+    use_keys(settings)
     enqueue = define(FOR_TYPE_CHECKERS + CLASSES, parameters, call)
 
-    with pytest.raises(InvalidArguments, match="import Secret by name, outside TYPE_CHECKING") as refusal:
+    with pytest.raises(MissingEncryptionKey) as refusal:
         enqueue()
 
     assert MARKER not in str(refusal.value)

@@ -1,4 +1,4 @@
-"""Looking for `Secret` runs none of a project's code, and a name that may be `Secret` is never ignored."""
+"""Looking for `Secret` runs only a name's own import, and ignores no name that may be `Secret`."""
 
 import compileall
 import json
@@ -11,11 +11,11 @@ from django.apps import apps
 from django.core import checks
 from django.core.management import CommandError, call_command
 
-from django_backwave import Secret, schedules
+from django_backwave import Secret, enqueue_many, schedules
 from django_backwave.checks import check_handlers
-from django_backwave.client.arguments import secret_annotations
-from django_backwave.client.arguments.declared_classes import SECRET_MODULE, declares_secret
-from django_backwave.exceptions import InvalidArguments, InvalidSchedule
+from django_backwave.client.arguments import secret_search
+from django_backwave.client.arguments.secret_search import SECRET_MODULE, SecretSearch, declares_secret
+from django_backwave.exceptions import InvalidArguments, InvalidSchedule, MissingEncryptionKey
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 
@@ -79,10 +79,13 @@ def test_call_written_for_type_checkers_is_not_made(define, settings, statement)
         "class Row(dict[str, Secret]): ...",
     ],
 )
-def test_text_for_a_type_defined_for_type_checkers_is_refused(define, statement):
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_text_for_a_type_defined_for_type_checkers_is_refused(define, settings, statement, has_keys):
+    if not has_keys:
+        use_keys(settings)
     module = define("Row", for_type_checkers=f"from django_backwave import Secret\n{statement}")
 
-    with pytest.raises(InvalidArguments, match="import Row by name"):
+    with pytest.raises(InvalidArguments, match="define or import Row outside TYPE_CHECKING"):
         module.handler.enqueue({"token": MARKER})
 
 
@@ -163,6 +166,108 @@ def test_module_that_only_type_checkers_import_stays_unimported(define, write_mo
     assert types not in sys.modules
 
 
+ALIASES_OF_SECRET = [
+    ("Token = Secret", "Token", MARKER),
+    ("type Token = Secret | None", "list[Token]", [MARKER]),
+    ("Token = NewType('Token', Secret)", "Token | int", MARKER),
+    ("type Token[Key] = dict[Key, Secret]", "Token[str]", {"key": MARKER}),
+    ("class Token(TypedDict):\n    value: Secret", "Token", {"value": MARKER}),
+]
+
+
+@pytest.fixture(params=["for type checkers", "lazy"])
+def define_with_imported_alias(request, define, write_module):
+    def define_with(definition, annotation):
+        aliases = write_module(f"from typing import *\nfrom django_backwave import Secret\n{definition}")
+        statement = f"from {aliases} import Token"
+        if request.param == "lazy":
+            return define(annotation, header=f"lazy {statement}").handler
+        return define(annotation, for_type_checkers=statement).handler
+
+    return define_with
+
+
+@pytest.mark.parametrize(("definition", "annotation", "value"), ALIASES_OF_SECRET)
+def test_imported_alias_of_secret_is_encrypted(define_with_imported_alias, definition, annotation, value):
+    define_with_imported_alias(definition, annotation).enqueue(value)
+
+    assert [run.outcome for run in run_jobs()] == ["succeeded"]
+    assert columns_with_marker() == set()
+
+
+@pytest.mark.parametrize(("definition", "annotation", "value"), ALIASES_OF_SECRET)
+def test_process_without_keys_refuses_text_for_an_imported_alias_of_secret(
+    define_with_imported_alias, settings, definition, annotation, value
+):
+    use_keys(settings)
+    handler = define_with_imported_alias(definition, annotation)
+
+    with pytest.raises(MissingEncryptionKey):
+        handler.enqueue(value)
+    with pytest.raises(MissingEncryptionKey):
+        enqueue_many(handler, [((value,), {})])
+    with pytest.raises((MissingEncryptionKey, InvalidSchedule), match="ENCRYPTION_KEYS"):
+        schedules.put("daily", handler, "0 3 * * *", args=[value])
+
+    assert columns_with_marker() == set()
+
+
+def test_process_without_keys_refuses_an_imported_alias_of_secret_in_a_field(define, write_module, settings):
+    use_keys(settings)
+    aliases = write_module("from django_backwave import Secret as Token")
+    header = "from dataclasses import dataclass\n@dataclass\nclass Login:\n    token: Token"
+    module = define(
+        "Any", header=f"{header}\njob = job(types=[Login])", for_type_checkers=f"from {aliases} import Token"
+    )
+
+    with pytest.raises(MissingEncryptionKey):
+        module.handler.enqueue(module.Login(MARKER))
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_text_imports_only_the_names_of_its_own_parameter(define, write_module, settings, has_keys):
+    if not has_keys:
+        use_keys(settings)
+    months, frames = write_module("Month = str"), write_module("class Frame: ...")
+    statements = f"from {months} import Month\nfrom {frames} import Frame"
+    handler = define("str, month: Month | None, frame: Frame", for_type_checkers=statements).handler
+
+    handler.enqueue("text", None, [1])
+    assert months not in sys.modules
+    handler.enqueue("text", month="2027-03", frame=[1])
+
+    assert months in sys.modules
+    assert frames not in sys.modules
+
+
+@pytest.mark.parametrize("annotation", ["UUID | str", "Sequence[UUID | str] | str", "Order | str"])
+def test_text_passes_a_union_with_a_class_that_type_checkers_import(define, annotation):
+    statements = "from uuid import UUID\nfrom tests.app.models import Entry as Order"
+    handler = define(annotation, for_type_checkers=statements).handler
+
+    assert handler.enqueue("text").args == ["text"]
+    assert [each for each in check_handlers() if handler.job_name in each.msg and "W052" in each.id] == []
+
+
+def test_process_without_keys_takes_text_for_a_failing_import_beside_secret(define, settings):
+    use_keys(settings)
+    statements = "from _typeshed import StrPath\nfrom django_backwave import Secret"
+
+    assert define("StrPath", for_type_checkers=statements).handler.enqueue("text").args == ["text"]
+
+
+def test_check_refuses_a_plain_task_with_an_imported_alias_of_secret(write_module, settings):
+    settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
+    statement = f"from {write_module('from django_backwave import Secret as Token')} import Token"
+    header = "from django_backwave.compat import task as job"
+    name = write_module(handler_source("Token", header=header, for_type_checkers=statement))
+    import_module(name).handler.enqueue(None)
+
+    [error] = [each for each in check_handlers() if name in each.msg and "E017" in each.id]
+
+    assert "a plain @task takes only JSON" in error.msg
+
+
 def test_plain_task_takes_text_for_a_missing_name(write_module, settings):
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
     source = handler_source("Token", header="from django_backwave.compat import task as job")
@@ -195,9 +300,14 @@ DECORATED = """
 
 def test_decorated_handler_takes_text_beside_a_missing_name_of_a_row_or_a_date(define):
     optional = "at: datetime | None = None, voucher: Voucher | None = None"
+    imports = "from datetime import datetime\nfrom tests.app.models import Voucher"
+    plain, secret = (
+        define(f"{each}, {optional}", header=DECORATED, for_type_checkers=imports).handler
+        for each in ("str", "Secret")
+    )
 
-    assert define(f"str, {optional}", header=DECORATED).handler.enqueue("text").args == ["text"]
-    define(f"Secret, {optional}", header=DECORATED).handler.enqueue(MARKER)
+    assert plain.enqueue("text").args == ["text"]
+    secret.enqueue(MARKER)
     assert columns_with_marker() == set()
     with pytest.raises(InvalidArguments, match="Pass the arguments by name"):
         define("str, pin: Pin | None = None", header=DECORATED).handler.enqueue(MARKER)
@@ -226,7 +336,7 @@ def test_job_and_schedule_that_are_stored_already_still_run(define, settings):
     schedules.put("daily", handler, "0 3 * * *", args=["text"])
     use_keys(settings, OLD_KEY)
     declares_secret.clear()  # as in a new process
-    secret_annotations._annotations_by_owner.clear()
+    secret_search._annotations_by_owner.clear()
 
     schedules.run_now("daily")
 
@@ -245,6 +355,7 @@ def test_job_and_schedule_that_are_stored_already_still_run(define, settings):
         ("Sequence[str]", True, False),
         ("Voucher", True, False),
         ("UUID", True, False),
+        ("Decimal | str", True, True),
     ],
 )
 def test_check_warns_of_a_missing_name_that_would_refuse_text(
@@ -252,7 +363,8 @@ def test_check_warns_of_a_missing_name_that_would_refuse_text(
 ):
     if not has_keys:
         use_keys(settings)
-    name = define(annotation, header="del Sequence").handler.job_name
+    imports = "from uuid import UUID\nfrom tests.app.models import Voucher"
+    name = define(annotation, header="del Sequence", for_type_checkers=imports).handler.job_name
 
     found = [
         (each.id, each.level) for each in check_handlers() if each.id.endswith("W052") and name in each.msg
@@ -347,22 +459,19 @@ def test_annotation_is_not_evaluated_without_secrets(define, settings, monkeypat
 
 @pytest.mark.parametrize("annotation", ["types.Row", "list['types.Row'] | None", "types.Rows", "types.Alias"])
 def test_secret_for_type_checkers_in_another_module_is_found_without_keys(
-    define, write_module, settings, monkeypatch, annotation
+    define, write_module, settings, annotation
 ):
     use_keys(settings)
     header = "class Row(TypedDict):\n    token: Secret\nRows = Optional[list[Row]]\ntype Alias = Secret"
     statement = "from django_backwave import Secret"
     types = write_module(handler_source("int", for_type_checkers=statement, header=header))
     handler = define(annotation, header=f"import {types} as types").handler
-    monkeypatch.setattr(
-        "django_backwave.client.arguments.declared_classes.SECRET_MODULE", f"{SECRET_MODULE}_not_imported"
-    )
 
-    assert declares_secret[handler.func, handler.types]
+    assert declares_secret[handler.func, handler.types] is SecretSearch.FOUND
 
 
 @pytest.mark.parametrize("annotation", ["Secret | None", "Login", "Options", "Pair"])
-def test_lazy_annotation_with_secret_for_type_checkers_refuses_text(write_module, annotation):
+def test_lazy_annotation_with_secret_for_type_checkers_encrypts_text(write_module, annotation):
     classes = """
         from dataclasses import dataclass
         @dataclass
@@ -379,18 +488,14 @@ def test_lazy_annotation_with_secret_for_type_checkers_refuses_text(write_module
     module = import_module(write_module(source))
     cls = getattr(module, annotation, None)
 
-    with pytest.raises(InvalidArguments, match="outside TYPE_CHECKING"):
-        module.handler.enqueue(cls(token=MARKER) if cls else MARKER)
+    module.handler.enqueue(cls(token=MARKER) if cls else MARKER)
+
+    assert columns_with_marker() == set()
 
 
 @pytest.mark.parametrize("annotation", ["Secret | None", "django_backwave.Secret", "list[Token]"])
-def test_name_secret_refuses_text_in_a_process_without_keys_or_the_class(
-    define, settings, monkeypatch, annotation
-):
+def test_name_secret_refuses_text_in_a_process_without_keys(define, settings, annotation):
     use_keys(settings)
-    monkeypatch.setattr(
-        "django_backwave.client.arguments.declared_classes.SECRET_MODULE", f"{SECRET_MODULE}_not_imported"
-    )
 
     with pytest.raises(InvalidArguments, match="may mean Secret"):
         define(annotation, header="type Token = Secret").handler.enqueue(MARKER)
