@@ -243,7 +243,8 @@ def test_missing_tables_error_mentions_a_router_that_blocks_migrations(settings,
     monkeypatch.setattr(connections["other"].introspection, "table_names", lambda *_: [])
     monkeypatch.setattr(MigrationRecorder, "applied_migrations", lambda _: {("django_backwave", "0001"): 1})
     again = (
-        "migrate django_backwave zero --fake --database other, and then: manage.py migrate --database other"
+        "migrate django_backwave zero --fake --database other, and then: "
+        "manage.py migrate django_backwave --database other"
     )
     with pytest.raises(CommandError, match=f"Run: manage.py {again}"):
         require_usable_database("other")

@@ -156,7 +156,7 @@ def test_table_that_the_public_schema_lacks_too_is_named_without_advice_to_fake(
     with connection.cursor() as cursor:
         cursor.execute("DROP TABLE django_backwave_pause")
 
-    with pytest.raises(CommandError, match=r"no table django_backwave_pause\. Run: manage.py migrate --data"):
+    with pytest.raises(CommandError, match=r"no table django_backwave_pause\. Run: manage.py migrate django"):
         call_under_acme("backwave_prune")
 
 
