@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH, QUEUE_LENGTH, SCHEDULE_ID_LENGTH
 from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Action(models.Model):
+class Action(RoutedModel):
     """One operator action, written in the transaction of its effect. It outlives the job.
 
     ``actor`` is a string with the user's primary key and name, so it needs no user table and outlives users.
@@ -25,7 +26,7 @@ class Action(models.Model):
     # Extra text: the note of a discard, the numbers set for a limit, or a schedule's old and new time.
     detail = ExactTextField(_("detail"), null=True)
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("action")

@@ -7,7 +7,8 @@ from django_backwave.core.bounds import WORKER_LENGTH
 from django_backwave.core.states import AttemptOutcome
 from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField
 from django_backwave.models.job import Job
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 OUTCOME_LABELS = {
     AttemptOutcome.SUCCEEDED: _("succeeded"),
@@ -21,7 +22,7 @@ OUTCOME_LABELS = {
 }
 
 
-class Attempt(models.Model):
+class Attempt(RoutedModel):
     """How one attempt ended.
 
     A job's attempt numbers may have gaps. No row is written if a worker returns a claimed job to the queue
@@ -53,7 +54,7 @@ class Attempt(models.Model):
     message = ExactTextField(_("message"), blank=True, default="")
     traceback = ExactTextField(_("traceback"), blank=True, default="")
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("attempt")

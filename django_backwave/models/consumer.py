@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import WORKER_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Consumer(models.Model):
+class Consumer(RoutedModel):
     """One process of ``backwave_consume``. It has a row in each database to which its handlers write."""
 
     name = ExactCharField(_("name"), max_length=WORKER_LENGTH, primary_key=True)
@@ -20,7 +21,7 @@ class Consumer(models.Model):
     # The number of messages that the consumer could neither handle nor store.
     unacked = models.PositiveIntegerField(_("unacked messages"))
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("consumer")

@@ -7,10 +7,11 @@ from django_backwave.core.steps import STEP_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField, JSONTextField
 from django_backwave.models.indexes import FilledIndex
 from django_backwave.models.job import Job
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Event(models.Model):
+class Event(RoutedModel):
     """A named value sent to one job. The step that receives the event deletes the row."""
 
     # No foreign key constraint, because with one an insert would lock the job's row.
@@ -23,7 +24,7 @@ class Event(models.Model):
     # True while the job may still have to be woken up to receive this event; null afterwards.
     fresh = models.BooleanField(_("fresh"), null=True)
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("event")

@@ -9,10 +9,11 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.core.bounds import KEY_LENGTH, NAME_LENGTH, QUEUE_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField
 from django_backwave.models.indexes import FilledIndex
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Key(models.Model):
+class Key(RoutedModel):
     """Records the newest job (the latest *generation*) of a unique key in a queue, and outlives that job.
 
     An enqueue locks this row first, so enqueues of the same key run one after the other.
@@ -48,7 +49,7 @@ class Key(models.Model):
     owner = models.TextField(_("owner"), null=True)  # noqa: DJ001 - null means that no owner is recorded
     supersedes = models.BooleanField(_("supersedes"), null=True)
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         """The index lets pruning find the keys whose job is gone and whose ``forget_at`` has passed."""

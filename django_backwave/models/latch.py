@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.models.indexes import FilledIndex
 from django_backwave.models.job import Job
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Latch(models.Model):
+class Latch(RoutedModel):
     """Makes a child job wait for one parent job. The latch is "opened" by setting ``ended_as``.
 
     That happens while the child's row is locked. The latch is deleted together with the child.
@@ -28,7 +29,7 @@ class Latch(models.Model):
     # because the enqueue couldn't lock the parent's row. A worker's periodic sweep then sets the flag.
     fresh = models.BooleanField(_("fresh"), null=True)
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("latch")

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.states import JobState
 from django_backwave.models.job import Job
 from django_backwave.models.readable import Readable
+from django_backwave.models.routing import RoutedManager
 
 
 class LeaseQuerySet(Readable["Lease"]):
@@ -35,7 +35,7 @@ class LeaseQuerySet(Readable["Lease"]):
         return self.filter(pk__in=job_ids)
 
 
-class LeaseManager(models.Manager.from_queryset(LeaseQuerySet)):  # type: ignore[misc]
+class LeaseManager(RoutedManager.from_queryset(LeaseQuerySet)):  # type: ignore[misc]
     """Leases are the jobs that are RUNNING."""
 
     def get_queryset(self) -> LeaseQuerySet:

@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.models.fields import ExactTextField
 from django_backwave.models.job import Job
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Log(models.Model):
+class Log(RoutedModel):
     """The first and last log lines of a finished or running attempt. Only its worker writes the row."""
 
     id = models.UUIDField(_("id"), primary_key=True)
@@ -20,7 +21,7 @@ class Log(models.Model):
     start_number = models.IntegerField(_("start number"))
     text = ExactTextField(_("text"))
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("log")

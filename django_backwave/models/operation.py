@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.base.ids import new_id
 from django_backwave.models.fields import InstantField
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Operation(models.Model):
+class Operation(RoutedModel):
     """Records the outcome of one prepared enqueue. It is written in the same transaction as the job.
 
     A row without ``job_id`` says that the enqueue was not applied, and prevents it from being applied later.
@@ -29,7 +30,7 @@ class Operation(models.Model):
     recorded_at = InstantField(_("recorded at"))
     deadline = InstantField(_("deadline"))
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         """The index lets the pruner find operations whose deadline passed long ago."""

@@ -8,10 +8,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bridge import SEQUENCE_LENGTH
 from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField, JSONTextField
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Outgoing(models.Model):
+class Outgoing(RoutedModel):
     """One unconfirmed message of a sequence. Within a sequence, the ids rise in the order of the commits.
 
     ``refusal`` says why the last try failed, starting with the error's class.
@@ -23,7 +24,7 @@ class Outgoing(models.Model):
     created_at = InstantField(_("published at"))
     refusal = ExactTextField(_("refusal"), default="")
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("message in a sequence")

@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH
 from django_backwave.models.fields import ExactCharField, InstantField
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Pause(models.Model):
+class Pause(RoutedModel):
     """One paused queue or job name. Workers read these rows with each heartbeat."""
 
     class Kind(models.TextChoices):
@@ -22,7 +23,7 @@ class Pause(models.Model):
     at = InstantField(_("since"))
     actor = ExactCharField(_("actor"), max_length=ACTOR_LENGTH, blank=True, default="")
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("pause")

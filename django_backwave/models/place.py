@@ -9,10 +9,11 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.core.bounds import LANE_LENGTH
 from django_backwave.models.fields import ExactCharField
 from django_backwave.models.job import Job
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Place(models.Model):
+class Place(RoutedModel):
     """One of a limit's ``at_once`` places, with the job and attempt that last took it.
 
     The place counts as free as soon as that attempt stops running, so a crashed worker can't leak it.
@@ -25,7 +26,7 @@ class Place(models.Model):
     attempt = models.PositiveIntegerField(_("attempt"), default=0)
     fence = models.BigIntegerField(_("fencing number"))
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("place")

@@ -21,6 +21,7 @@ from django.db import DatabaseError, connections, models
 from django.db.models.expressions import Col
 
 from django_backwave.models.fields import InstantField, JSONTextField, safe_timestamp_sql
+from django_backwave.models.routing import RoutedManager, RoutedQuerySet
 
 _skip_unreadable = ContextVar("backwave_skips_unreadable", default=False)
 
@@ -55,7 +56,7 @@ def read_unfiltered_first[Found](
     return read()
 
 
-class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
+class Readable[AnyModel: models.Model](RoutedQuerySet[AnyModel]):
     """The queryset class of this package's models. It can skip rows with a value of the wrong type."""
 
     def using(self, alias: str | None) -> Self:
@@ -78,6 +79,9 @@ class Readable[AnyModel: models.Model](models.QuerySet[AnyModel]):
         loaded = [field for field in self.model._meta.concrete_fields if not mask or field in mask]
         names = [field.attname for field in corruptible_fields(loaded, self.db)]
         return self.exclude(HasUnreadableValue(*names)) if names else self
+
+
+ReadableManager = RoutedManager.from_queryset(Readable)
 
 
 def corruptible_fields(fields: Iterable[Any], using: str) -> list[Any]:

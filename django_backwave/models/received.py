@@ -4,9 +4,10 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_backwave.models.fields import InstantField
+from django_backwave.models.routing import RoutedManager, RoutedModel
 
 
-class Received(models.Model):
+class Received(RoutedModel):
     """One message that was applied, written in the transaction of its effect (G17).
 
     ``id`` is a hash of the source and the message's id; see ``core/bridge.py``. ``digest`` is a hash of the
@@ -16,6 +17,8 @@ class Received(models.Model):
     id = models.UUIDField(_("id"), primary_key=True)
     received_at = InstantField(_("received at"))
     digest = models.BigIntegerField(_("digest"), null=True)
+
+    objects = RoutedManager["Received"]()
 
     class Meta:
         verbose_name = _("received message")

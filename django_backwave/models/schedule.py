@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import ACTOR_LENGTH, NAME_LENGTH, SCHEDULE_ID_LENGTH
 from django_backwave.models.fields import ExactCharField, ExactTextField, InstantField
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Schedule(models.Model):
+class Schedule(RoutedModel):
     """One schedule, with the id ``code:NAME`` if it is declared in code, or else ``stored:NAME``.
 
     A worker enqueues the schedule's jobs in the same transaction in which it updates this row.
@@ -54,7 +55,7 @@ class Schedule(models.Model):
     overlap = models.BooleanField(_("overlap"), default=False, db_default=False)
     catch_up = models.PositiveSmallIntegerField(_("catch up"), default=1, db_default=1)
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("schedule")

@@ -6,10 +6,11 @@ from django.utils.translation import gettext_lazy as _
 from django_backwave.core.bounds import TAG_KEY_LENGTH, TAG_VALUE_LENGTH
 from django_backwave.models.fields import ExactCharField
 from django_backwave.models.job import Job
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Tag(models.Model):
+class Tag(RoutedModel):
     """One tag of a job. It is written at the enqueue, or together with the outcome of an attempt."""
 
     # No foreign key constraint, because with one an insert would lock the job's row.
@@ -24,7 +25,7 @@ class Tag(models.Model):
     key = ExactCharField(_("key"), max_length=TAG_KEY_LENGTH, blank=True, default="")
     value = ExactCharField(_("value"), max_length=TAG_VALUE_LENGTH)
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("tag")

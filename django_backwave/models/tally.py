@@ -5,10 +5,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_backwave.core.bounds import NAME_LENGTH, QUEUE_LENGTH
 from django_backwave.models.fields import ExactCharField
-from django_backwave.models.readable import Readable
+from django_backwave.models.readable import ReadableManager
+from django_backwave.models.routing import RoutedModel
 
 
-class Tally(models.Model):
+class Tally(RoutedModel):
     """The count, run time and waiting time of similar attempts in one period.
 
     Attempts are grouped by job name, queue, outcome, error class and range of run time (``bucket``). The id
@@ -27,7 +28,7 @@ class Tally(models.Model):
     seconds = models.FloatField(_("run time (s)"), default=0)
     waited = models.FloatField(_("wait (s)"), default=0)
 
-    objects = Readable.as_manager()
+    objects = ReadableManager()
 
     class Meta:
         verbose_name = _("tally")
