@@ -125,12 +125,14 @@ def _build_problem_list_item(
     text = display.localize_timestamps(concern.text)
     if show_database:
         text = _("Database %(database)s: %(text)s") % {"database": metrics.using, "text": text}
+    if not concern.model:  # no admin page has more details, so show the remedy
+        text = f"{text} {concern.remedy}"
     if site is None:  # this database has no admin site, so suggest a command
         command = f"backwave_why {job_id}" if job_id else "backwave_status"
         argument = system.shell_quote(metrics.using)
         return line(text, format_html("<code>manage.py {} --database {}</code>", command, argument))
-    if not concern.model:  # no admin page has more details, so show the remedy
-        return line(f"{text} {concern.remedy}", "")
+    if not concern.model:
+        return line(text, "")
     if concern.remedy and not job_id:  # there is no "Why?" that would lead to the remedy
         text = f"{text} {concern.remedy}"
     lists = {
