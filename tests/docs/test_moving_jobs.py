@@ -438,6 +438,26 @@ def q2_project(tmp_path):
     return project
 
 
+Q2_ROUTER_TO_ANOTHER_DATABASE = """
+class Router:
+    def db_for_write(self, model, **hints):
+        return "default" if model._meta.app_label == "django_backwave" else "shop"
+
+DATABASES["shop"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+DATABASE_ROUTERS = [Router()]
+"""
+
+
+@pytest.mark.fresh_database
+def test_django_q2s_tasks_are_deleted_in_the_brokers_database_whatever_the_router_says(q2_project):
+    q2_project.write(settings=Q2_SETTINGS + Q2_ROUTER_TO_ANOTHER_DATABASE)
+    q2_project.run_script('from django_q.tasks import async_task\nasync_task("shop.tasks.send", "first")')
+    upgrade(q2_project, "move_from_q2", "move_q2_tasks")
+
+    assert "1 moved, 0 left behind" in q2_project.manage("move_old_jobs")
+    assert "0 moved, 0 left behind" in q2_project.manage("move_old_jobs")
+
+
 @pytest.mark.fresh_database  # because the project adds tables
 def test_django_q2s_tasks_move_once_with_their_times(q2_project):
     q2_project.run_script(SCRIPT_HEAD + FILL_Q2)
@@ -640,14 +660,16 @@ schedule(tick, "0 3 29 2 *", tz="UTC", kwargs={"value": "new"}, occurrence="time
 """
 
 
+def create_procrastinate_project(folder, settings=""):
+    require_module("procrastinate")
+    settings += 'INSTALLED_APPS += ["procrastinate.contrib.django"]'
+    return create_old_project(folder, settings, "from procrastinate.contrib.django import app", "@app.task")
+
+
 @pytest.mark.only_on("postgres")
 @pytest.mark.fresh_database  # because the project adds tables
 def test_procrastinates_jobs_move_once_with_their_locks(tmp_path):
-    require_module("procrastinate")
-    settings = 'INSTALLED_APPS += ["procrastinate.contrib.django"]'
-    project = create_old_project(
-        tmp_path, settings, "from procrastinate.contrib.django import app", "@app.task"
-    )
+    project = create_procrastinate_project(tmp_path)
     project.manage("migrate", "procrastinate")
     project.run_script(SCRIPT_HEAD + FILL_PROCRASTINATE)
     upgrade(project, "move_from_procrastinate", "move_procrastinate_jobs")
@@ -678,3 +700,55 @@ def test_procrastinates_jobs_move_once_with_their_locks(tmp_path):
     assert job_with("locked last").state == JobState.WAITING
     assert job_with("locked last").key == "sync"
     assert "periodic 2027-01-15T08:00:00+00:00" in assert_common_jobs_were_moved(project)
+
+
+FILL_PROCRASTINATE_MUTEXES = """
+send.configure(lock="account:7", lock_mode="mutex", schedule_at=LATER).defer(value="delayed")
+send.configure(lock="account:7", lock_mode="mutex").defer(value="due")
+send.configure(lock="account:8").defer(value="ordered in a mixed lock")
+send.configure(lock="account:8", lock_mode="mutex").defer(value="mutex in a mixed lock")
+send.configure(lock_mode="mutex").defer(value="no lock")
+"""
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.fresh_database
+def test_procrastinates_mutex_jobs_stay_until_their_task_is_listed_and_then_get_no_order(tmp_path):
+    project = create_procrastinate_project(tmp_path)
+    project.manage("migrate", "procrastinate")
+    project.run_script(SCRIPT_HEAD + FILL_PROCRASTINATE_MUTEXES)
+    upgrade(project, "move_from_procrastinate", "move_procrastinate_jobs")
+    mixed = ["job 3.*both modes", "job 4.*both modes"]
+
+    left_behind = lines_left_behind(project.run_command("move_old_jobs", status=1).stdout)
+
+    assert_left_behind(left_behind, "job 1.*LIMITED", "job 2.*stays behind", *mixed)
+    assert moved_arguments() == ["no lock"]
+
+    recipe = find_code_block(PAGE, "LIMITED = []").replace("LIMITED = []", 'LIMITED = ["shop.tasks.send"]')
+    project.write(move_from_procrastinate=recipe)
+
+    assert_left_behind(lines_left_behind(project.run_command("move_old_jobs", status=1).stdout), *mixed)
+    assert job_with("delayed").due_at == LATER
+    assert job_with("due").state == JobState.READY
+
+
+PROCRASTINATE_IN_ITS_OWN_DATABASE = """
+DATABASES = {"queue": DATABASES["default"]}
+DATABASES["default"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+PROCRASTINATE_DATABASE_ALIAS = "queue"
+BACKWAVE = {"DATABASE": "queue"}
+"""
+
+
+@pytest.mark.only_on("postgres")
+@pytest.mark.fresh_database
+def test_procrastinates_jobs_move_from_its_database_alias(tmp_path):
+    project = create_procrastinate_project(tmp_path, PROCRASTINATE_IN_ITS_OWN_DATABASE)
+    project.manage("migrate", "procrastinate", "--database", "queue")
+    project.run_script(SCRIPT_HEAD + 'send.defer(value="first")')
+    upgrade(project, "move_from_procrastinate", "move_procrastinate_jobs")
+
+    assert "1 moved, 0 left behind" in project.manage("move_old_jobs")
+    assert "0 moved, 0 left behind" in project.manage("move_old_jobs")
+    assert moved_arguments() == ["first"]

@@ -479,6 +479,14 @@ def test_a_lock_keeps_the_order_and_a_dead_letter_holds_it_up(shop):
     assert run_for_outputs() == [0.5]
 
 
+def test_a_lock_without_an_order_lets_a_due_job_pass_a_delayed_one(shop):
+    shop.define(*FOR_PROCRASTINATE["a lock without an order"])
+    shop.f.using(run_after=timedelta(days=30)).enqueue(number=7)
+    shop.f.enqueue(number=7)
+
+    assert run_for_outputs() == [14]
+
+
 def test_a_queueing_lock_allows_one_job_that_has_not_started(shop):
     shop.define(body="raise Retry(60)")
     [unique] = map(shop.evaluate, FOR_PROCRASTINATE["a queueing lock"])
