@@ -159,20 +159,38 @@ def test_erasure_job_waits_for_a_running_job_and_leaves_nothing(jobs, erasure, a
     assert columns_with_marker() == set()
 
 
-def test_child_about_everybody_is_listed_first_and_stops_the_erasure_job(jobs, erasure, ana):
+def test_erasure_deletes_the_users_job_and_the_report_about_everybody_still_runs(jobs, erasure, ana):
     later = jobs.record_arguments.using(run_after=timedelta(hours=1))
     parents = [later.enqueue(ana.email), later.enqueue("ben@example.com")]
     jobs.record_arguments.using(after=parents[0]).enqueue(ana)
     report = jobs.record_arguments.using(after=parents).enqueue("all patients")
 
-    assert [each.id for each in erasure.children_at_risk(ana)] == [report.id]
+    erasure.erase.enqueue(ana)
+    run_jobs()
+
+    assert columns_with_marker() == set()
+    assert Job.objects.get(pk=report.id).state == JobState.WAITING
+
+    operations.run_now([parents[1].id])
+    run_jobs()
+
+    assert Job.objects.get(pk=report.id).state == JobState.SUCCEEDED
+
+
+def test_child_that_needs_only_the_users_job_is_listed_first_and_stops_the_erasure_job(jobs, erasure, ana):
+    later = jobs.record_arguments.using(run_after=timedelta(hours=1))
+    parents = [later.enqueue(ana.email), later.enqueue("ben@example.com")]
+    jobs.record_arguments.using(after=parents[0]).enqueue(ana)
+    shipment = jobs.record_arguments.using(after=parents[0]).enqueue("parcel 7")
+
+    assert [each.id for each in erasure.children_at_risk(ana)] == [shipment.id]
 
     result = erasure.erase.enqueue(ana)
     run_jobs()
     row = Job.objects.get(pk=result.id)
     assert row.state == JobState.DEAD_LETTERED
     assert parents[0].id in row.cause
-    assert Job.objects.get(pk=report.id).state == JobState.CANCELLED
+    assert Job.objects.get(pk=shipment.id).state == JobState.CANCELLED
     assert "auth_user.email" in columns_with_marker()
 
 
