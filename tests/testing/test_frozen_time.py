@@ -1,5 +1,6 @@
 """Jobs follow the time that a test sets with freezegun or time-machine, and never the machine's speed."""
 
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -36,7 +37,7 @@ def freeze(request):
         from freezegun import freeze_time as start
     else:
         from time_machine import travel as start
-    yield lambda time, tick=False: start(time, tick=tick)
+    yield lambda time, tick=False, **options: start(time, tick=tick, **options)
     ids._generator.reset()  # ids never go back, so later tests' ids would be from the future
 
 
@@ -124,6 +125,125 @@ def test_production_keeps_the_databases_clock(freeze, monkeypatch):
 
     with freeze(PAST):
         assert note.enqueue(7).enqueued_at > PAST + 365 * DAY
+
+
+# Handlers that move the time past their lease.
+
+
+def wait_two_minutes():
+    """Stands for a ``sleep()`` that a test has patched."""
+    seen[0](timedelta(minutes=2))
+
+
+@job
+def wait():
+    wait_two_minutes()
+
+
+@job(lease=5)
+def wait_with_own_lease():
+    wait_two_minutes()
+
+
+@job(limit=Limit("waiting", at_once=1))
+def wait_under_a_limit():
+    wait_two_minutes()
+
+
+@job(atomic=True)
+def wait_atomically():
+    wait_two_minutes()
+
+
+@job
+async def wait_in_a_coroutine():
+    wait_two_minutes()
+
+
+@job(takes_context=True, steps=["plain", "atomic"])
+def wait_in_steps(context):
+    context.step("plain", wait_two_minutes)
+    context.step("atomic", wait_two_minutes, atomic=True)
+
+
+@job(takes_context=True)
+def wait_around_a_mark(context):
+    wait_two_minutes()
+    with context.once("mark"):
+        wait_two_minutes()
+
+
+waiting_jobs = pytest.mark.parametrize(
+    "task",
+    [
+        wait,
+        wait_with_own_lease,
+        wait_under_a_limit,
+        wait_atomically,
+        wait_in_a_coroutine,
+        wait_in_steps,
+        wait_around_a_mark,
+    ],
+    ids=lambda task: task.name,
+)
+
+
+def move_time_in_handlers(time):
+    seen.append(lambda by: time.move_to(datetime.now(UTC) + by))
+
+
+@waiting_jobs
+def test_a_handler_that_moves_frozen_time_keeps_its_lease(freeze, task):
+    with freeze(PAST) as time:
+        move_time_in_handlers(time)
+        task.enqueue()
+        [run] = run_jobs()
+
+    assert run.outcome == "succeeded"
+    assert run.result.finished_at >= PAST + timedelta(minutes=2)
+
+
+@waiting_jobs
+@pytest.mark.parametrize("tick", [False, True], ids=["stopped", "ticking"])
+def test_a_handler_that_moves_frozen_time_keeps_its_lease_in_the_immediate_mode(freeze, tick, task):
+    with freeze(PAST, tick) as time, run_jobs_immediately():
+        move_time_in_handlers(time)
+        task.enqueue()
+
+    assert Job.objects.get().state == JobState.SUCCEEDED
+
+
+@waiting_jobs
+@pytest.mark.parametrize("freeze", ["freezegun"], indirect=True)
+def test_a_lease_outlasts_time_that_moves_at_each_reading(freeze, task):
+    with freeze(PAST, auto_tick_seconds=120) as time:
+        move_time_in_handlers(time)
+        task.enqueue()
+        [run] = run_jobs()
+
+    assert run.outcome == "succeeded"
+
+
+@waiting_jobs
+def test_a_handler_that_is_the_first_to_freeze_time_keeps_its_lease(freeze, task):
+    with ExitStack() as stack:
+        seen.append(lambda by: stack.enter_context(freeze(datetime.now(UTC) + by)))
+        task.enqueue()
+        [run] = run_jobs()
+
+    assert run.outcome == "succeeded"
+
+
+def test_moving_frozen_time_still_ends_the_lease_of_a_dead_worker(freeze):
+    with freeze(PAST) as time:
+        note.enqueue(7)
+        Job.objects.update(state=JobState.RUNNING, worker="host:1:a", attempt=1, lease_expires_at=PAST + DAY)
+        assert run_jobs() == []
+
+        time.move_to(PAST + DAY)
+        [run] = run_jobs()
+
+    assert run.attempt == 2
 
 
 # The real time, in the immediate mode.
