@@ -30,13 +30,13 @@ def mask_record(record: logging.LogRecord) -> None:
         record.exc_text = mask_secrets(record.exc_text)
     attributes = vars(record)
     for name in attributes.keys() - _STANDARD_ATTRIBUTES:
-        attributes[name] = _mask_value(attributes[name])
+        attributes[name] = mask_value(attributes[name])
     if (event := structlog_event(record)) is not None and event.get("exc_info"):
         # With True, structlog's formatter would look up the real exception by itself.
         exc_info = sys.exc_info() if event["exc_info"] is True else event["exc_info"]
         record.msg = event | {"exc_info": _mask_exc_info(exc_info)}
     if isinstance(record.msg, dict):  # structlog's and JSON formatters need it as a dict
-        record.msg = _mask_value(record.msg)
+        record.msg = mask_value(record.msg)
     else:
         with suppress(Exception):  # the log handlers report arguments that don't fit the template
             message = record.getMessage()
@@ -52,7 +52,7 @@ def _mask_exc_info(exc_info: Any) -> Any:
     return exc_info
 
 
-def _mask_value(value: Any, depth: int = 0) -> Any:
+def mask_value(value: Any, depth: int = 0) -> Any:
     """Return a value with masked text and exceptions.
 
     Containers belong to the caller, so one with a secret is copied into its built-in class. Any other stays
@@ -68,11 +68,11 @@ def _mask_value(value: Any, depth: int = 0) -> Any:
     # Read through the built-in class, because a subclass may hide values or load them.
     if issubclass(kind, dict):
         pairs = list(dict.items(value))
-        masked = [(_mask_value(key, depth + 1), _mask_value(each, depth + 1)) for key, each in pairs]
+        masked = [(mask_value(key, depth + 1), mask_value(each, depth + 1)) for key, each in pairs]
         return value if all(map(is_, chain(*masked), chain(*pairs), strict=True)) else dict(masked)
     for built_in in _COLLECTIONS:
         if issubclass(kind, built_in):
             items = list(built_in.__iter__(value))
-            masked = [_mask_value(each, depth + 1) for each in items]
+            masked = [mask_value(each, depth + 1) for each in items]
             return value if all(map(is_, masked, items, strict=True)) else built_in(masked)
     return value

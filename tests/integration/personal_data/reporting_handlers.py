@@ -2,6 +2,9 @@
 
 import asyncio
 import logging
+import subprocess
+import sys
+import threading
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -17,8 +20,14 @@ token_for_hook = ContextVar("token_for_hook", default=None)
 HOUR = Backoff(base=3600, cap=3600)
 
 
+def run_program(text):
+    """Sentry makes a breadcrumb and a span of a program's arguments."""
+    subprocess.run([sys.executable, "-ISc", "", text], check=True)
+
+
 def refuse(token, place):
     text = token.reveal()
+    run_program(text)
     raise ValueError(f"{place} refused {text}")
 
 
@@ -132,6 +141,12 @@ def quote_error_in_backoff(error, result):
 @job(name="backoff", backoff=quote_error_in_backoff, max_attempts=2)
 def fail_in_backoff_function(token: Secret):
     raise KeyError(token.reveal())
+
+
+@job(name="hang", max_attempts=1, timeout=1)
+def hang_after_program(token: Secret):
+    run_program(token.reveal())
+    threading.Event().wait()
 
 
 @job(name="no-secret", max_attempts=1)

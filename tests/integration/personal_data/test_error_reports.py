@@ -13,11 +13,15 @@ from tests.integration.personal_data.support import (
     places_reported_in,
     reports,
 )
-from tests.support.processes import run_command
+from tests.support.processes import run_command, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
 
 HANDLERS = "tests.integration.personal_data.reporting_handlers"
+ENVIRONMENT = {
+    "DJANGO_SETTINGS_MODULE": "tests.integration.personal_data.reporting_settings",
+    "BACKWAVE_TEST_KEYS": OLD_KEY,
+}
 
 
 @pytest.fixture
@@ -30,17 +34,13 @@ def handlers(own_registry, monkeypatch):
 
 
 def drain():
-    return run_command(
-        "backwave_worker",
-        "--drain",
-        DJANGO_SETTINGS_MODULE="tests.integration.personal_data.reporting_settings",
-        BACKWAVE_TEST_KEYS=OLD_KEY,
-    )
+    return run_command("backwave_worker", "--drain", **ENVIRONMENT)
 
 
 def test_each_error_is_reported_and_none_shows_the_secret(handlers):
     tasks = [each for each in vars(handlers).values() if hasattr(each, "job_name")]
     tasks.remove(handlers.fail_without_secret)
+    tasks.remove(handlers.hang_after_program)
     for task in tasks:
         task.enqueue(MARKER)
 
@@ -54,6 +54,15 @@ def test_each_error_is_reported_and_none_shows_the_secret(handlers):
     assert places_reported_in(process, "signal") == {"retry"}
     assert places_reported_in(process, "span") >= failed
     assert places_reported_in(process, "sentry") >= failed
+
+
+def test_sentrys_event_for_a_hung_handler_shows_no_secret(handlers):
+    handlers.hang_after_program.enqueue(MARKER)
+
+    with worker("--shutdown-timeout", "0.1", **ENVIRONMENT) as process:
+        process.wait_for("sentry: ", "hang was given up")
+
+    assert [line[:300] for line in process.lines_with(MARKER)] == []
 
 
 def test_attempt_without_a_secret_is_reported_with_its_class_and_frames(handlers):
