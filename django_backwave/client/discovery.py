@@ -18,6 +18,7 @@ from django.utils.module_loading import module_has_submodule
 from django_backwave import conf
 from django_backwave.add_ons import CELERY_DISCOVERY_MODULE
 from django_backwave.client import registry
+from django_backwave.client.arguments.skipped_imports import is_importing_for_annotation
 from django_backwave.client.jobs import BackWaveTask, as_backwave_task
 from django_backwave.compat import Task
 from django_backwave.logs import get_logger
@@ -37,6 +38,7 @@ BUILTIN_JOB_MODULES = (
 
 _lock = threading.RLock()
 _discovered_modules: list[str] | None = None  # the modules that ``discover_once`` last imported
+_has_discovered = False
 
 
 def discover(*, builtin: bool = True) -> list[str]:
@@ -46,10 +48,20 @@ def discover(*, builtin: bool = True) -> list[str]:
     one fails while it is imported, or if one of ``BACKWAVE["MODULES"]`` does not exist.
     ``builtin=False`` leaves out the package's own jobs, which import most of the store.
     """
+    global _has_discovered
     names = job_module_names()
     for name in (*BUILTIN_JOB_MODULES, *names) if builtin else names:
         _import_job_module(name)
+    _has_discovered = True
     return names
+
+
+def is_module_only_for_annotations() -> bool:
+    """Whether the module that is being imported is one that discovery doesn't reach, but an annotation does.
+
+    Its schedules and message handlers don't count: an import for type checkers must start no work.
+    """
+    return _has_discovered and is_importing_for_annotation.get()
 
 
 def discover_once() -> None:

@@ -7,7 +7,6 @@ text for a name that only an import can explain.
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
@@ -17,7 +16,7 @@ from django_backwave.client import registry
 from django_backwave.client.arguments.decorators import may_decorator_move_arguments
 from django_backwave.client.arguments.evaluated_annotations import Annotation, read_name, read_type
 from django_backwave.client.arguments.plain_text import has_plain_text
-from django_backwave.client.arguments.skipped_imports import Imports, read_imports
+from django_backwave.client.arguments.skipped_imports import Imports, find_defining_module
 from django_backwave.client.arguments.type_hints import (
     Hint,
     MissingName,
@@ -134,12 +133,18 @@ def has_secret(annotation: Annotation) -> bool:
 
 def names_in_doubt(task: BackWaveTask, annotation: Annotation) -> list[str]:
     """Return the missing names in an annotation for which an enqueue refuses text."""
-    missing = annotation.placeholders
+    return [each.__name__ for each in annotation.placeholders if _is_in_doubt(task, each)]
+
+
+def _is_in_doubt(task: BackWaveTask, missing: MissingName) -> bool:
+    if is_named_secret(missing):
+        return True
     if task.json_only:  # it may be an installed app's, whose imports the project can't change
-        missing = [*filter(is_named_secret, missing)]
-    elif not conf.value("ENCRYPTION_KEYS"):
-        missing = [each for each in missing if is_named_secret(each) or _is_defined_beside_secret(each)]
-    return [each.__name__ for each in missing]
+        return False
+    # An unknown generic, as in ``SupportsRead[str]``, usually holds only what its brackets say.
+    if conf.value("ENCRYPTION_KEYS") and not missing.is_generic:
+        return True
+    return _is_defined_beside_secret(missing.__name__.partition(".")[0], missing.__module__)
 
 
 def is_named_secret(missing: MissingName) -> bool:
@@ -147,12 +152,10 @@ def is_named_secret(missing: MissingName) -> bool:
     return missing.__name__.rpartition(".")[2] == "Secret"
 
 
-def _is_defined_beside_secret(missing: MissingName) -> bool:
-    """Whether a name may be an alias that its module defines for type checkers, as in ``Token = Secret``."""
-    module = sys.modules.get(missing.__module__)
-    if module is None or missing.__name__.partition(".")[0] in read_imports(module):
-        return False
-    return has_secret(read_name("Secret", module.__name__, Imports.LOADED))
+def _is_defined_beside_secret(name: str, module: str) -> bool:
+    """Whether a name may be an alias that a module defines for type checkers, as in ``Token = Secret``."""
+    home = find_defining_module(name, module)
+    return home is not None and has_secret(read_name("Secret", home, Imports.LOADED))
 
 
 _annotations_by_owner: dict[tuple[Any, frozenset[str]], dict[str, Annotation]] = {}

@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 from django.contrib.auth.models import User
 
+from django_backwave.checks import add_on_declarations
 from django_backwave.checks.annotations import check_names_of_models
 from django_backwave.client import discovery, registry
 from django_backwave.client.arguments.coercion import parse_parameter_annotations
@@ -27,7 +28,7 @@ from django_backwave import job
 if TYPE_CHECKING:
 {statements}
 @job
-def describe(value: {annotation}):
+def describe{type_parameters}(value: {annotation}):
     return type(value).__name__
 """
 
@@ -44,10 +45,14 @@ class Package:
         (self.folder / f"{module}.py").write_text(dedent(source))
         invalidate_caches()
 
-    def write_handler(self, annotation, statements="pass", header=""):
+    def write_handler(self, annotation, statements="pass", header="", type_parameters=""):
         statements = indent(dedent(statements.replace("PACKAGE", self.name)), "    ")
         source = HANDLER.format(
-            future=self._future, header=header, statements=statements, annotation=annotation
+            future=self._future,
+            header=header,
+            statements=statements,
+            annotation=annotation,
+            type_parameters=type_parameters,
         )
         self.write("jobs", source)
 
@@ -118,6 +123,59 @@ def test_stored_primary_key_becomes_a_row_of_the_imported_model(package, annotat
 
     assert class_that_the_handler_gets(handler, Entry.objects.create(key="a").pk) == "Entry"
     assert check_ids(handler) == []
+
+
+@pytest.mark.parametrize("annotation", ["Level", "aliases.Level", "Level | str", "Levels[str]"])
+def test_quoted_name_in_an_imported_alias_belongs_to_the_aliases_module(package, annotation):
+    package.write(
+        "aliases",
+        """
+        from typing import Literal, Optional, TypeVar, Union
+        Level = Optional["Entry"]
+        Levels = Union["Entry", list[TypeVar("T")]]
+        Entry = Literal[1, 2, 3]
+        """,
+    )
+    statements = "from . import aliases\nfrom .aliases import Level, Levels"
+    handler = package.define(annotation, statements, header="from tests.app.models import Entry")
+    Entry.objects.create(pk=2, key="unrelated")
+
+    assert class_that_the_handler_gets(handler, 2) == "int"
+
+
+@pytest.mark.parametrize(
+    ("bound", "expected"),
+    [("Entry", "Entry"), ("'Entry'", "Entry"), ("Entry | int", "int"), ("(Entry, int)", "int")],
+)
+def test_whole_bound_of_a_type_parameter_counts(package, bound, expected):
+    handler = package.define("T", "from tests.app.models import Entry", type_parameters=f"[T: {bound}]")
+
+    assert class_that_the_handler_gets(handler, Entry.objects.create(key="a").pk) == expected
+
+
+def test_typed_id_stays_a_number(package):
+    handler = package.define(
+        "Id[Entry]", "from tests.app.models import Entry", header="class Id[T](int): ..."
+    )
+
+    assert class_that_the_handler_gets(handler, Entry.objects.create(key="a").pk) == "int"
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [("from tests.app.models import Entry", "Entry"), ("from builtins import int as Entry", "int")],
+)
+def test_inherited_field_of_a_typed_dict_is_read_in_the_bases_module(package, statement, expected):
+    package.write(
+        "base",
+        f"from typing import *\nif TYPE_CHECKING:\n    {statement}\nclass Base(TypedDict):\n    item: Entry",
+    )
+    header = "from .base import Base\nclass Form(Base):\n    note: str"
+    handler = package.define("Form", "from tests.app.models import Account as Entry", header=header)
+
+    [kind] = parse_parameter_annotations(handler)["value"].dict_value_shape("item").classes
+
+    assert kind.__name__ == expected
 
 
 def test_lazy_import_counts_as_an_import(package):
@@ -192,6 +250,29 @@ def test_worker_runs_the_imports_at_its_start(package):
     assert package.has_imported("heavy")
 
 
+def test_module_that_only_an_annotation_imports_starts_no_work(package):
+    package.write(
+        "retired",
+        """
+        from django_backwave import job, schedule
+        from django_backwave.amqp import on_message
+        Count = int
+        @job
+        def bill(): ...
+        schedule(bill, "0 3 * * *", name="retired-billing")
+        @on_message("retired-orders")
+        def receive(message): ...
+        """,
+    )
+    package.define("Count", "from .retired import Count")
+
+    preload_package()
+
+    assert import_module(f"{package.name}.retired").receive
+    assert "retired-billing" not in add_on_declarations.modules_of_schedules()
+    assert "retired-orders" not in add_on_declarations.declared_receivers()
+
+
 def test_failing_import_is_tried_once_and_converts_nothing(package):
     package.write("__init__", "attempts = []")
     package.write("broken", "from . import attempts\nattempts.append(1)\nraise SystemExit")
@@ -237,16 +318,29 @@ def test_check_fails_if_the_name_of_a_model_leads_to_no_model(package, annotatio
 
     assert error.id == "django_backwave.E019"
     assert error.is_serious()
-    assert f"Import the model in {package.name}.jobs" in error.hint
+    assert f"Import the class itself in {package.name}.jobs" in error.hint
 
 
-def test_check_fails_if_the_source_with_the_models_import_is_missing(package):
-    package.write_handler("Entry", "from tests.app.models import Entry")
+@pytest.mark.parametrize(
+    ("annotation", "statement", "header"),
+    [
+        ("Entry", "from tests.app.models import Entry", ""),
+        ("Sequence[Entry]", "from collections.abc import Sequence", "from tests.app.models import Entry"),
+    ],
+)
+def test_check_fails_if_the_source_with_an_import_is_missing(package, annotation, statement, header):
+    package.write_handler(annotation, statement, header)
     compileall.compile_file(package.folder / "jobs.py", legacy=True, quiet=1)
     (package.folder / "jobs.py").unlink()
     invalidate_caches()
 
     assert check_ids(import_module(f"{package.name}.jobs").describe) == ["django_backwave.E019"]
+
+
+def test_check_accepts_an_imported_container_of_rows(package):
+    header = "from tests.app.models import Entry"
+
+    assert check_ids(package.define("Sequence[Entry]", "from collections.abc import Sequence", header)) == []
 
 
 def test_check_accepts_an_unknown_name_that_no_model_has(package):

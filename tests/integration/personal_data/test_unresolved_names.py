@@ -3,6 +3,7 @@
 import compileall
 import json
 import sys
+from contextlib import nullcontext
 from importlib import import_module, invalidate_caches
 from textwrap import dedent, indent
 
@@ -16,6 +17,8 @@ from django_backwave.checks import check_handlers
 from django_backwave.client.arguments import secret_search
 from django_backwave.client.arguments.secret_search import SECRET_MODULE, SecretSearch, declares_secret
 from django_backwave.exceptions import InvalidArguments, InvalidSchedule, MissingEncryptionKey
+from django_backwave.features.schedules import declared
+from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 
@@ -150,7 +153,7 @@ CLASSES = """
     ],
 )
 def test_value_that_cannot_be_an_unencrypted_secret_passes_a_missing_name(define, annotation, value):
-    module = define(annotation, header=CLASSES)
+    module = define(annotation, header=CLASSES, for_type_checkers="from only_stubs import Vault")
 
     module.handler.enqueue(eval(value, {**vars(module), "MARKER": MARKER}))  # noqa: S307
 
@@ -171,6 +174,7 @@ ALIASES_OF_SECRET = [
     ("type Token = Secret | None", "list[Token]", [MARKER]),
     ("Token = NewType('Token', Secret)", "Token | int", MARKER),
     ("type Token[Key] = dict[Key, Secret]", "Token[str]", {"key": MARKER}),
+    ("Token = list['Pin']\nPin = Secret", "Token", [MARKER]),
     ("class Token(TypedDict):\n    value: Secret", "Token", {"value": MARKER}),
 ]
 
@@ -247,6 +251,49 @@ def test_text_passes_a_union_with_a_class_that_type_checkers_import(define, anno
 
     assert handler.enqueue("text").args == ["text"]
     assert [each for each in check_handlers() if handler.job_name in each.msg and "W052" in each.id] == []
+
+
+@pytest.mark.parametrize(("bound", "value"), [("Strings[Secret]", [MARKER]), ("(UUID, Secret)", MARKER)])
+def test_secret_in_the_bound_of_a_type_parameter_is_encrypted(write_module, bound, value):
+    statements = "from collections.abc import Sequence as Strings\nfrom uuid import UUID"
+    source = handler_source("T", for_type_checkers=statements, header="from django_backwave import Secret")
+
+    import_module(write_module(source.replace("handler(", f"handler[T: {bound}]("))).handler.enqueue(value)
+
+    assert columns_with_marker() == set()
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+@pytest.mark.parametrize("is_imported", [True, False])
+def test_text_for_a_generic_alias_that_is_defined_beside_secret_is_refused(
+    define, write_module, settings, has_keys, is_imported
+):
+    if not has_keys:
+        use_keys(settings)
+    statements = "from django_backwave import Secret\ntype Vault[Key] = dict[Key, Secret]"
+    if is_imported:
+        statements = f"from {write_module(handler_source('int', for_type_checkers=statements))} import Vault"
+
+    with pytest.raises(InvalidArguments, match="define or import Vault"):
+        define("Vault[str]", for_type_checkers=statements).handler.enqueue({"key": MARKER})
+
+
+@pytest.mark.parametrize(
+    ("definition", "payloads"), [("Period = str", [[MARKER]]), ("", [])], ids=["imported", "unknown"]
+)
+def test_declared_schedule_takes_text_for_a_name_that_can_be_imported_later(
+    write_module, monkeypatch, definition, payloads
+):
+    monkeypatch.setattr(declared, "_declared", {})
+    source = handler_source("Period", for_type_checkers=f"from {write_module(definition)} import Period")
+    source += "from django_backwave import schedule\n"
+    source += f"schedule(handler, '0 3 * * *', args=[{MARKER!r}], name='daily')"
+    import_module(write_module(source))
+
+    with nullcontext() if payloads else pytest.raises((InvalidArguments, InvalidSchedule), match="Period"):
+        schedules.run_now("daily")
+
+    assert [each.payload["args"] for each in Job.objects.all()] == payloads
 
 
 def test_process_without_keys_takes_text_for_a_failing_import_beside_secret(define, settings):
