@@ -45,9 +45,7 @@ def _check_parameters(task: BackWaveTask, model_names: set[str]) -> Iterator[Che
 
 def _names_to_look_up(part: Annotation, model_names: set[str]) -> list[MissingName]:
     """Return the missing names that are a model's, or a standard container's around a converted class."""
-    has_converted_class = any(
-        issubclass(each, Model | Enum | bytes | tuple) for each in part.mentioned_classes
-    )
+    has_converted_class = any(each.is_subclass_of(Model | Enum | bytes | tuple) for each in part.walk())
     return [
         each
         for each in part.placeholders

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf
@@ -144,7 +145,7 @@ def _is_in_doubt(task: BackWaveTask, missing: MissingName) -> bool:
     # An unknown generic, as in ``SupportsRead[str]``, usually holds only what its brackets say.
     if conf.value("ENCRYPTION_KEYS") and not missing.is_generic:
         return True
-    return _is_defined_beside_secret(missing.__name__.partition(".")[0], missing.__module__)
+    return _is_defined_beside_secret(missing.__name__, missing.__module__)
 
 
 def is_named_secret(missing: MissingName) -> bool:
@@ -154,6 +155,11 @@ def is_named_secret(missing: MissingName) -> bool:
 
 def _is_defined_beside_secret(name: str, module: str) -> bool:
     """Whether a name may be an alias that a module defines for type checkers, as in ``Token = Secret``."""
+    prefix, _, name = name.rpartition(".")
+    if prefix:
+        if type(owner := read_name(prefix, module, Imports.LOADED).value) is not ModuleType:
+            return False
+        module = owner.__name__
     home = find_defining_module(name, module)
     return home is not None and has_secret(read_name("Secret", home, Imports.LOADED))
 

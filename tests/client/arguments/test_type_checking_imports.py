@@ -326,6 +326,7 @@ def test_check_fails_if_the_name_of_a_model_leads_to_no_model(package, annotatio
     [
         ("Entry", "from tests.app.models import Entry", ""),
         ("Sequence[Entry]", "from collections.abc import Sequence", "from tests.app.models import Entry"),
+        ("Sequence[tuple[int, int]]", "from collections.abc import Sequence", ""),
     ],
 )
 def test_check_fails_if_the_source_with_an_import_is_missing(package, annotation, statement, header):

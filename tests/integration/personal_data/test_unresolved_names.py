@@ -3,7 +3,6 @@
 import compileall
 import json
 import sys
-from contextlib import nullcontext
 from importlib import import_module, invalidate_caches
 from textwrap import dedent, indent
 
@@ -17,8 +16,6 @@ from django_backwave.checks import check_handlers
 from django_backwave.client.arguments import secret_search
 from django_backwave.client.arguments.secret_search import SECRET_MODULE, SecretSearch, declares_secret
 from django_backwave.exceptions import InvalidArguments, InvalidSchedule, MissingEncryptionKey
-from django_backwave.features.schedules import declared
-from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 
@@ -278,22 +275,34 @@ def test_text_for_a_generic_alias_that_is_defined_beside_secret_is_refused(
         define("Vault[str]", for_type_checkers=statements).handler.enqueue({"key": MARKER})
 
 
-@pytest.mark.parametrize(
-    ("definition", "payloads"), [("Period = str", [[MARKER]]), ("", [])], ids=["imported", "unknown"]
-)
-def test_declared_schedule_takes_text_for_a_name_that_can_be_imported_later(
-    write_module, monkeypatch, definition, payloads
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_text_for_an_alias_that_another_module_defines_beside_secret_is_refused(
+    define, write_module, settings, has_keys
 ):
-    monkeypatch.setattr(declared, "_declared", {})
-    source = handler_source("Period", for_type_checkers=f"from {write_module(definition)} import Period")
-    source += "from django_backwave import schedule\n"
-    source += f"schedule(handler, '0 3 * * *', args=[{MARKER!r}], name='daily')"
-    import_module(write_module(source))
+    if not has_keys:
+        use_keys(settings)
+    statements = "from django_backwave import Secret\ntype Vault[Key] = dict[Key, Secret]"
+    header = f"import {write_module(handler_source('int', for_type_checkers=statements))} as aliases"
 
-    with nullcontext() if payloads else pytest.raises((InvalidArguments, InvalidSchedule), match="Period"):
-        schedules.run_now("daily")
+    with pytest.raises(InvalidArguments, match=r"define or import aliases\.Vault"):
+        define("aliases.Vault[str]", header=header).handler.enqueue({"key": MARKER})
 
-    assert [each.payload["args"] for each in Job.objects.all()] == payloads
+
+@pytest.mark.parametrize(
+    ("export", "header"),
+    [("from {} import Tokens", ""), ("from {} import *", "from django_backwave import Secret as Token")],
+)
+def test_quoted_alias_of_secret_is_found_through_a_module_that_exports_it(
+    define, write_module, settings, export, header
+):
+    use_keys(settings)
+    aliases = write_module(
+        "from django_backwave import Secret as Token\nTokens = list['Token']\n__all__ = ['Tokens']"
+    )
+    statement = f"import {write_module(export.format(aliases))} as exports"
+
+    with pytest.raises(MissingEncryptionKey):
+        define("exports.Tokens", for_type_checkers=statement, header=header).handler.enqueue([MARKER])
 
 
 def test_process_without_keys_takes_text_for_a_failing_import_beside_secret(define, settings):
