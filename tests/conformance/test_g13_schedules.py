@@ -129,12 +129,3 @@ def test_a_locked_schedule_delays_only_itself(clock):
     run_schedulers_for(clock, SECOND, worker)
 
     assert enqueued_occurrences() == ["01 13:00"]
-
-
-def test_racing_workers_make_one_job_for_a_start_that_keeps_moving(clock):
-    for _ in range(3):
-        declare_schedule(7 * DAY, tz="UTC", start=clock.utc_now("default"))
-        run_concurrently(*[start_scheduler] * 4)
-        clock.advance(4 * DAY)
-
-    assert enqueued_occurrences() == ["09 12:00"]

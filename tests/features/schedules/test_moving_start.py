@@ -1,13 +1,12 @@
 """A declared start that changes between deploys. The clock starts on Sunday, 1 March at noon."""
 
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 
 import pytest
 from django.utils import timezone
 
-from django_backwave import schedules
 from django_backwave.exceptions import InvalidSchedule
-from django_backwave.models import Schedule
+from django_backwave.features.schedules.due_schedules import SchedulePoller
 from tests.features.schedules.support import (
     DAY,
     HOUR,
@@ -18,7 +17,6 @@ from tests.features.schedules.support import (
     run_schedulers_for,
     start_scheduler,
 )
-from tests.monitoring.why.support import register_live_worker
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
@@ -51,89 +49,46 @@ def march(day, hour=0):
 
 
 @pytest.mark.parametrize(
-    ("start_at", "expected"),
-    [
-        (lambda now: now + FRACTION, ["09 12:00", "17 12:00"]),
-        (lambda now: now.date(), ["09 00:00", "17 00:00"]),
-        (lambda now: now - WEEK, ["09 12:00", "17 12:00"]),
-    ],
-    ids=["now", "today", "a week ago"],
+    ("when", "delay"), [(WEEK, timedelta()), (WEEK, -30 * SECOND), (WEEK, WEEK), ("@weekly", WEEK)], ids=str
 )
-def test_start_that_moves_with_each_deploy_still_gives_jobs(start_at, expected, deploy, now):
+def test_start_from_the_clock_is_refused(when, delay, now):
+    with pytest.raises(InvalidSchedule, match="Each restart would then put the next job off"):
+        declare_schedule(when, start=now() + FRACTION + delay)
+
+
+def test_crontab_with_a_start_of_now_gives_jobs_if_each_worker_only_drains(deploy, now, clock):
     for _ in range(5):
-        deploy(WEEK, 4 * DAY, start=start_at(now()))
+        deploy("30 13,15 * * *", start=now() + FRACTION)
+        clock.advance(HOUR)
 
-    assert enqueued_occurrences() == expected
-
-
-def test_start_and_end_that_both_move_still_give_jobs(deploy, now):
-    for _ in range(3):
-        deploy(WEEK, 4 * DAY, start=now(), end=now() + 30 * DAY)
-
-    assert enqueued_occurrences() == ["09 12:00"]
+    assert enqueued_occurrences() == ["01 13:30", "01 15:30"]
 
 
-def test_workers_that_start_one_after_another_make_one_job(deploy, now, clock):
-    for _ in range(3):
-        pollers = [deploy(WEEK, 3 * SECOND, start=now()) for _ in range(3)]
-        run_schedulers_for(clock, 4 * DAY, *pollers)
-
-    assert enqueued_occurrences() == ["09 12:00"]
-
-
-def test_job_comes_once_the_workers_of_a_long_dispute_are_gone(deploy, now, clock):
-    deploy(WEEK, 4 * DAY, start=now())
-    old = declare_schedule(WEEK, tz="UTC", start=now())
-    start_scheduler()
-    Schedule.objects.update(disputed_since=now())
-    clock.advance(3 * DAY)
-    declare_schedule(WEEK, tz="UTC", start=now())
-    register_live_worker("old", schedules=[old.id], rules={old.id: old.rule.text}, now=None)
-    poller = start_scheduler()
-    assert enqueued_occurrences() == []
-
-    clock.advance(HOUR)
-    poll_schedules(poller)
-
-    assert enqueued_occurrences() == ["08 12:00"]
-
-
-def test_override_that_counts_from_a_moving_start_still_gives_jobs(deploy, now):
-    deploy(30 * DAY, start=now())
-    schedules.override("tick", WEEK)
-
-    for _ in range(5):
-        deploy(30 * DAY, 4 * DAY, start=now())
-
-    assert enqueued_occurrences() == ["09 12:00", "17 12:00"]
-
-
-def test_paused_schedule_gets_no_job_from_a_moving_start(deploy, now):
-    deploy(WEEK, start=now())
-    schedules.pause("tick")
-
-    for _ in range(4):
-        deploy(WEEK, 4 * DAY, start=now())
-
-    assert enqueued_occurrences() == []
+@pytest.mark.parametrize("microsecond", [0, 250_000, time.max.microsecond])
+@pytest.mark.usefixtures("now")
+def test_constant_start_in_the_future_is_accepted(microsecond):
+    assert declare_schedule(WEEK, start=march(20).replace(microsecond=microsecond)).rule.start == march(20)
 
 
 @pytest.mark.parametrize(
-    ("when", "expected"),
-    [(2 * HOUR, ["01 14:00", "01 16:00"]), ("30 13,15 * * *", ["01 13:30", "01 15:30"])],
-    ids=["interval", "crontab"],
+    ("start", "expected"),
+    [(date(2026, 3, 5), {"code:tick": march(12)}), (date(2026, 3, 1), {}), (date(2026, 3, 20), {})],
+    ids=["today", "unchanged", "postponed"],
 )
-def test_start_of_now_gives_jobs_if_each_worker_only_drains(when, expected, deploy, now, clock):
-    for _ in range(5):
-        deploy(when, start=now() + FRACTION)
-        clock.advance(HOUR)
+def test_start_that_moves_to_today_is_reported(start, expected, deploy):
+    deploy(WEEK, 4 * DAY, start=date(2026, 3, 1))
+    declared = declare_schedule(WEEK, tz="UTC", start=start)
 
-    assert enqueued_occurrences() == expected
+    results = poll_schedules(SchedulePoller({declared.id: declared}, using="default"))
+
+    assert {name: at for result in results for name, at in result.put_off.items()} == expected
 
 
-def test_start_at_some_time_from_now_is_refused(now):
-    with pytest.raises(InvalidSchedule, match="each restart would put the first job off"):
-        declare_schedule(WEEK, start=now() + FRACTION + WEEK)
+def test_moving_a_constant_start_again_and_again_makes_no_job(deploy):
+    for day in (1, 5, 9):
+        deploy(WEEK, 4 * DAY, start=march(day))
+
+    assert enqueued_occurrences() == []
 
 
 @pytest.mark.parametrize("when", [WEEK, "@weekly"], ids=str)
