@@ -37,6 +37,9 @@ AFTER_CAUSE = "after "
 #: The value of ``Latch.ended_as`` if an operator has let the child run without waiting for the parent.
 BY_HAND = -1
 
+#: The ``parent_id`` of a latch whose parent was taken out of its batch. The latch keeps that parent's place.
+DETACHED_PARENT = UUID(int=0)
+
 
 class ParentsOrChildren(StrEnum):
     """Selects a job's parents or its children. The value is the latch column that holds their ids."""

@@ -7,24 +7,22 @@ from uuid import UUID
 
 from django.db.models.functions import Greatest
 
-from django_backwave.core.states import READY
-from django_backwave.models import Latch
+from django_backwave.core.bridge import DELIVER
+from django_backwave.core.latches import BY_HAND, DETACHED_PARENT
+from django_backwave.core.states import READY, RUNNING
+from django_backwave.models import Latch, Mark
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import lock_rows
-from django_backwave.store.latches import queries, unblock
+from django_backwave.store.latches import queries
 
 
 def find_batch_latches(parent_ids: Set[UUID], *, using: str) -> dict[UUID, list[int]]:
-    """Return the ids of these parents' latches, for each child that has another parent of the same name.
-
-    A job that waits for parts is left out, because its step must return a result for each part.
-    """
+    """Return the ids of these parents' latches, for each child that has another parent of the same name."""
     latches = Latch.objects.using(using).exclude(queries.is_ordering_latch())
-    without_parts = latches.alias(wait_step=unblock.wait_step_of_child()).filter(wait_step__isnull=True)
     child_ids = {
         child
         for batch in batched(parent_ids, queries.BATCH_SIZE)
-        for child in without_parts.filter(parent_id__in=batch).values_list("child_id", flat=True)
+        for child in latches.filter(parent_id__in=batch).values_list("child_id", flat=True)
     }
     found = defaultdict[UUID, list[int]](list)
     leaving, staying = set[tuple[UUID, str]](), set[tuple[UUID, str]]()
@@ -36,13 +34,23 @@ def find_batch_latches(parent_ids: Set[UUID], *, using: str) -> dict[UUID, list[
                 leaving.add((child, name))
             else:
                 staying.add((child, name))
-    return {child: found[child] for child, _ in leaving & staying}
+    # An outbox's deliveries all have one name, and each still names its job's parents in its payload.
+    return {child: found[child] for child, name in leaving & staying if name != DELIVER}
 
 
-def remove_latches(latch_ids_by_child: Mapping[UUID, list[int]], *, using: str) -> None:
-    """Delete latches of locked children, and make those children READY that have no shut latch left."""
+def find_begun_jobs(locked_states: Mapping[UUID, int], *, using: str) -> set[UUID]:
+    """Return the jobs that are running, or have recorded a step. Those may have read their parents."""
+    marks = lock_rows(Mark.objects.using(using).filter(job_id__in=locked_states), using=using)
+    return {pk for pk, state in locked_states.items() if state == RUNNING} | set(
+        marks.values_list("job_id", flat=True)
+    )
+
+
+def detach_latches(latch_ids_by_child: Mapping[UUID, list[int]], *, using: str) -> None:
+    """Open latches of locked children, and make those children READY that have no shut latch left."""
     for batch in batched(chain(*latch_ids_by_child.values()), queries.BATCH_SIZE):
-        Latch.objects.using(using).filter(pk__in=batch).delete()
+        latches = Latch.objects.using(using).filter(pk__in=batch)
+        latches.update(parent_id=DETACHED_PARENT, ended_as=BY_HAND, fresh=None)
     # Use a locking read, because another parent may have ended since the caller's snapshot was taken.
     shut = lock_rows(queries.shut_latches(using).filter(child_id__in=latch_ids_by_child), using=using)
     free = latch_ids_by_child.keys() - set(shut.values_list("child_id", flat=True))

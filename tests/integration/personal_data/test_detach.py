@@ -7,7 +7,8 @@ from uuid import UUID
 import pytest
 from django.db import OperationalError, connection, connections, transaction
 
-from django_backwave import JobState, job, operations
+from django_backwave import GiveUp, JobState, job, operations
+from django_backwave.exceptions import ParentPruned
 from django_backwave.models import Job
 from django_backwave.operations import DeleteResult
 from django_backwave.testing import run_jobs
@@ -134,6 +135,86 @@ def test_job_keeps_its_parts():
 
     assert erase(hers) == {UUID(hers.id): DeleteResult.NEEDED}
     assert len(waiting.parents()) == 2
+
+
+def test_child_that_matches_parents_by_position_gets_an_error():
+    hers, his = enqueue_counts()
+    report = sum_visits.using(after=[hers, his]).enqueue()
+
+    erase(hers)
+
+    with pytest.raises(ParentPruned, match="no longer at their places"):
+        list(report.parents(as_given=True))
+    assert report.parents().counts() == {JobState.READY: 1}
+
+
+def test_copy_of_a_detached_child_lacks_the_same_parents():
+    first, second = enqueue_counts()
+    report = sum_visits.using(after=[first, second, count_visits.enqueue(100)], key="report").enqueue()
+    erase(first, second)
+    run_jobs()
+
+    operations.run_again([report.id])
+
+    [run] = run_jobs()
+    assert run.result.output == 100
+    with pytest.raises(ParentPruned):
+        list(run.result.parents(as_given=True))
+
+
+@job(takes_context=True)
+def erase_own_job(context, *, erases):
+    if erases:
+        operations.delete([context.job_id], cancel=True, detach=True)
+        raise GiveUp("The erasure is incomplete.")
+
+
+def test_calling_job_stays_in_its_batch():
+    confirmation = pack_parcel.using(
+        after=[erase_own_job.enqueue(erases=each) for each in (True, False)]
+    ).enqueue()
+
+    run_jobs(raise_errors=False)
+
+    assert state_of(confirmation) == JobState.WAITING
+
+
+def test_unfinished_job_stays_in_its_batch_without_cancel():
+    hers, his = enqueue_counts()
+    report = sum_visits.using(after=[hers, his]).enqueue()
+
+    assert operations.delete([hers.id], detach=True) == {UUID(hers.id): DeleteResult.UNFINISHED}
+    assert len(report.parents()) == 2
+
+
+@job(takes_context=True)
+def count_parents_around_an_erasure(context):
+    before = context.parents()
+    return [len(before), *(each.value for each in erase(before[0]).values()), len(context.parents())]
+
+
+def test_running_child_keeps_its_parents():
+    report = count_parents_around_an_erasure.using(
+        after=[count_visits.enqueue(each) for each in (1, 10)]
+    ).enqueue()
+
+    run_jobs()
+
+    assert output_of(report) == [2, "needed", 2]
+
+
+@job(takes_context=True, steps=["counts", "pause"])
+def sleep_after_counts(context):
+    context.wait_for("counts", lambda: [count_visits.enqueue(1), count_visits.enqueue(10)])
+    context.sleep("pause", timedelta(hours=1))
+
+
+def test_job_keeps_its_parts_after_its_wait():
+    waiting = sleep_after_counts.enqueue()
+    run_jobs()
+    hers, _ = waiting.parents()
+
+    assert erase(hers) == {UUID(hers.id): DeleteResult.NEEDED}
 
 
 def test_detach_must_be_a_boolean():

@@ -50,6 +50,14 @@ def test_parent_stays_for_a_child_that_is_still_in_the_outbox(jobs):
     assert operations.delete([parent.id, child.id], cancel=True)[parent.id] is DeleteResult.DELETED
 
 
+def test_parent_in_the_outbox_is_not_detached_from_its_child(jobs):
+    task = jobs.record_arguments.using(outbox="other")
+    parents = [task.enqueue(MARKER), task.enqueue("ben")]
+    task.using(after=parents).enqueue()
+
+    assert operations.delete([parents[0].id], cancel=True, detach=True)[parents[0].id] is DeleteResult.NEEDED
+
+
 def test_nothing_is_deleted_if_one_database_is_outside_the_transaction(jobs):
     ids = [
         jobs.record_arguments.enqueue(MARKER).id,
