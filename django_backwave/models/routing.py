@@ -16,23 +16,31 @@ def _database_for(row: models.Model | None) -> str | None:
     """Return the alias for a query, or None if the routers decide. ``row`` is where the query starts from."""
     if not (conf.value("DATABASE") or conf.block_or_worker_database()):
         return None
-    loaded_from = None if row is None else row._state.db
-    # A project's row that refers to a job says where the job is only if its database holds jobs too.
-    if loaded_from and (isinstance(row, RoutedModel) or loaded_from in conf.all_job_databases()):
+    if row is None or (loaded_from := row._state.db) is None:
+        return conf.jobs_database()
+    if loaded_from in conf.all_job_databases():
         return loaded_from
-    return conf.jobs_database()
+    # The caller has named the database of one of our rows. Only a router knows whether it is a replica.
+    # A project's row that refers to a job says nothing of where the job is.
+    return None if isinstance(row, RoutedModel) else conf.jobs_database()
+
+
+def chosen_database(rows: models.QuerySet[Any]) -> str | None:
+    """Return the alias that any model's queryset uses without asking the routers, or None if it asks them."""
+    given: Any = rows
+    alias: str | None = given._db
+    return alias or (
+        _database_for(given._hints.get("instance")) if isinstance(rows, RoutedQuerySet) else None
+    )
 
 
 class RoutedQuerySet[AnyModel: models.Model](models.QuerySet[AnyModel]):
     """A queryset that uses the jobs' database unless it has ``using()``."""
 
-    _db: str | None
-    _hints: dict[str, Any]
-
     @property
     def db(self) -> str:
         """The alias that the query uses."""
-        return self._db or _database_for(self._hints.get("instance")) or super().db
+        return chosen_database(self) or super().db
 
 
 class RoutedManager[AnyModel: models.Model](models.Manager[AnyModel]):

@@ -6,8 +6,9 @@ from django.db import connections
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_backwave import JobState, on_shard
+from django_backwave import JobState, job, on_shard
 from django_backwave.models import Job, Lease, Pause, Tag
+from django_backwave.testing import run_jobs
 from tests.amqp.support import echo
 from tests.app.models import Export
 from tests.docs.code_blocks import find_code_block
@@ -36,6 +37,13 @@ class ReadFromOtherRouter:
 def jobs_in_other(request, settings):
     settings.BACKWAVE = {"DATABASE": "other"}
     settings.DATABASE_ROUTERS = request.param
+
+
+@job(takes_context=True, steps=["pauses"])
+def list_paused_queues(context):
+    names = []
+    context.each("pauses", Pause.objects.all(), lambda pause: names.append(pause.target))
+    return names
 
 
 def new_pause():
@@ -102,6 +110,12 @@ class TestWithTheSettingDatabase:
 
         assert str(Export.objects.get().job.pk) == job_id
 
+    def test_a_loop_over_our_rows_visits_them(self):
+        new_pause().save()
+        list_paused_queues.enqueue()
+
+        assert [run.result.output for run in run_jobs()] == [["mail"]]
+
     def test_a_lease_can_be_reloaded_after_it_has_ended(self):
         lease = Lease(pk=echo.enqueue(1).id)
 
@@ -131,3 +145,13 @@ def test_a_router_may_read_from_a_replica_without_the_setting_database(settings)
     settings.DATABASE_ROUTERS = [ReadFromOtherRouter()]
 
     assert Job.objects.all().db == "other"
+
+
+def test_row_from_a_replica_is_written_where_the_router_says(settings):
+    settings.BACKWAVE = {"DATABASE": "default"}
+    settings.DATABASE_ROUTERS = [EverythingToDefaultRouter()]
+    new_pause().save(using="other")
+
+    Pause.objects.using("other").get().save()
+
+    assert Pause.objects.using("default").exists()

@@ -10,6 +10,7 @@ from django_backwave.base.reprs import short_repr
 from django_backwave.compat import Task
 from django_backwave.features.steps.loops.filters import is_filtered_by_own_slice
 from django_backwave.features.steps.loops.keyset import database_to_read
+from django_backwave.models.routing import chosen_database
 from django_backwave.store.database.aliases import is_alias_or_replica_of
 
 MAX_BATCH_SIZE = 100_000
@@ -71,7 +72,7 @@ def _describe_other_ordering(rows: QuerySet[Any]) -> str | None:
 def _describe_unclear_database(rows: Any) -> str | None:
     """Refuse a model that is routed only for reads: its database may be a replica, or its only home."""
     methods = (each.db_for_write for each in router.routers if hasattr(each, "db_for_write"))
-    if rows._db or any(db_for_write(rows.model, **rows._hints) for db_for_write in methods):
+    if chosen_database(rows) or any(db_for_write(rows.model, **rows._hints) for db_for_write in methods):
         return None
     for_reads, for_writes = rows.db, database_to_read(rows)
     if is_alias_or_replica_of(for_reads, for_writes):
