@@ -7,9 +7,12 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import Context, copy_context
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from multiprocessing.pool import ThreadPool
+from queue import SimpleQueue
 
 import pytest
 import sentry_sdk
@@ -20,6 +23,8 @@ from sentry_sdk.integrations.stdlib import StdlibIntegration
 from sentry_sdk.integrations.threading import ThreadingIntegration
 
 from django_backwave import Secret, StepFailed, job
+from django_backwave.base.masking import remembering_secrets
+from django_backwave.contrib import sentry_secrets
 from django_backwave.features.logs.capture import capture_in_test
 from django_backwave.testing import run_jobs
 from tests.amqp.support import make_delivery, payments  # noqa: F401
@@ -132,6 +137,10 @@ def log_object(text):
     logger.error("%s was refused", Account(text))
 
 
+def log_bytes(text):
+    logger.error("refused", extra={"body": b"\xff" + text.encode(), "buffer": bytearray(text.encode())})
+
+
 def capture_message(text):
     sentry_sdk.capture_message(f"{text} was refused")
 
@@ -149,6 +158,21 @@ def call_webhook_in_a_thread(text):
         pool.submit(capture_exception, text).result()
 
 
+def is_streaming():
+    options = sentry_sdk.get_client().options
+    return not sentry_sdk.VERSION.startswith("2.") or options.get("trace_lifecycle") == "stream"
+
+
+def start_span(name, **options):
+    return (sentry_sdk.traces.start_span if is_streaming() else sentry_sdk.start_span)(name=name, **options)
+
+
+def run_program_under_a_root_span(text):
+    root = start_span("own", parent_span=None) if is_streaming() else sentry_sdk.start_transaction(name="own")
+    with root, ThreadPoolExecutor() as pool:
+        pool.submit(run_program, text).result()
+
+
 USES = {
     use.__name__: use
     for use in (
@@ -157,9 +181,11 @@ USES = {
         log_error,
         log_error_with_stack,
         log_object,
+        log_bytes,
         capture_message,
         capture_exception,
         call_webhook_in_a_thread,
+        run_program_under_a_root_span,
     )
 }
 
@@ -259,3 +285,203 @@ def test_the_projects_own_callback_still_runs_once_for_each_breadcrumb(start_sen
     run_jobs(raise_errors=False)
 
     assert messages.count("about to use it") == 2
+
+
+def remove_thread_name(span, hint):
+    if span["attributes"].get("sentry.op") == "subprocess":
+        del span["attributes"]["thread.name"]
+        span["attributes"]["was_scrubbed"] = True
+    return span
+
+
+@pytest.mark.parametrize(
+    "callback",
+    [remove_thread_name, lambda span, hint: None, lambda span, hint: {}, lambda span, hint: span["missing"]],
+    ids=["removes-a-key", "returns-none", "returns-no-span", "raises"],
+)
+def test_a_span_has_no_secret_whatever_the_projects_callback_does(callback, start_sentry):
+    if "before_send_span" not in DEFAULT_OPTIONS:
+        pytest.skip("this SDK has no callback for spans")
+    streaming = {"trace_lifecycle": "stream"} if sentry_sdk.VERSION.startswith("2.") else {}
+    sent = start_sentry(before_send_span=callback, **streaming)
+    with_argument.enqueue("run_program", MARKER)
+
+    run_jobs(raise_errors=False)
+
+    assert MARKER not in sent.text()
+    assert ("was_scrubbed" in sent.text("span")) == (callback is remove_thread_name)
+
+
+def test_the_projects_callback_for_events_finds_the_keys_that_are_removed(start_sentry):
+    def before_send(event, hint):
+        if "exception" not in event:
+            del event["logentry"]["params"]
+            event["extra"]["text"] = event["threads"]["values"][0]["stacktrace"]["frames"][-1]["vars"]
+        return event
+
+    sent = start_sentry(before_send=before_send)
+    with_argument.enqueue("log_object", MARKER)
+
+    run_jobs(raise_errors=False)
+
+    assert MARKER not in sent.text()
+    assert "was refused" in sent.events()[0]["logentry"]["message"]
+
+
+def test_the_projects_callback_for_transactions_finds_the_keys_that_are_removed(start_sentry):
+    def before_send_transaction(event, hint):
+        for span in event["spans"]:
+            del span["data"]["thread.name"]
+        return event
+
+    if "before_send_transaction" not in DEFAULT_OPTIONS:
+        pytest.skip("this SDK has no transactions")
+    sent = start_sentry(before_send_transaction=before_send_transaction)
+    with_argument.enqueue("run_program", MARKER)
+
+    run_jobs(raise_errors=False)
+
+    assert MARKER not in sent.text()
+    assert f"run {with_argument.job_name}" in sent.text("span", "transaction")
+
+
+def test_a_secret_that_the_projects_callback_adds_to_a_log_entry_is_masked(start_sentry):
+    sentry_logger = pytest.importorskip("sentry_sdk.logger")
+    sent = start_sentry(before_send_log=lambda log, hint: log | {"body": f"changed {MARKER}"})
+
+    run_in_job(with_secret_call, lambda text: sentry_logger.info("hello"))
+
+    assert "changed Secret" in sent.text("log")
+
+
+#: The function that the next of the two jobs below calls with its text.
+calls = []
+
+
+@job(max_attempts=1)
+def with_secret_call(token: Secret):
+    calls.pop()(token.reveal())
+
+
+@job(max_attempts=1)
+def with_plain_call(text):
+    calls.pop()(text)
+
+
+def run_in_job(task, function):
+    calls.append(function)
+    task.enqueue(MARKER if task is with_secret_call else "plain-text")
+    run_jobs()
+
+
+class SharedPool:
+    """A pool whose thread keeps the scope of the first job that uses it."""
+
+    def __init__(self):
+        self._pool, self._context = None, None
+        self.inherits_context = False
+
+    def call(self, function, *args):
+        if self._pool is None:
+            self._pool = ThreadPool(1)
+            self._context = copy_context() if self.inherits_context else None
+        if self._context is None:
+            return self._pool.apply(function, args)
+        return self._pool.apply(self._context.run, (function, *args))
+
+    def close(self):
+        self._pool.close()
+        self._pool.join()
+
+
+@pytest.fixture
+def pool():
+    yield (shared := SharedPool())
+    shared.close()
+
+
+def log_warning(text):
+    logger.warning("using %s", text)
+
+
+@pytest.mark.parametrize("use", [run_program, call_webhook, log_warning, capture_exception])
+@pytest.mark.parametrize("inherits_context", [False, True], ids=["scope", "scope-and-context"])
+def test_a_pool_that_an_earlier_job_started_sends_no_secret(use, inherits_context, pool, start_sentry):
+    sent = start_sentry()
+    pool.inherits_context = inherits_context
+
+    run_in_job(with_plain_call, partial(pool.call, len))
+    run_in_job(with_secret_call, partial(pool.call, use))
+    run_in_job(with_plain_call, partial(pool.call, capture_exception))
+
+    assert MARKER not in sent.text()
+    assert (
+        "plain-text"
+        in sent.events()[-1]["exception"]["values"][0]["stacktrace"]["frames"][-1]["vars"]["text"]
+    )
+
+
+def test_a_pools_span_that_ends_after_the_attempt_has_no_secret(pool, start_sentry):
+    sent, spans = start_sentry(), []
+
+    run_in_job(with_plain_call, partial(pool.call, len))
+    run_in_job(with_secret_call, lambda text: spans.append(pool.call(start_span, text)))
+    pool.call(spans[0].__enter__().__exit__, None, None, None)
+
+    assert MARKER not in sent.text()
+
+
+@contextmanager
+def another_attempt_with_a_secret():
+    """Stand in for an attempt in another slot, which has its own context."""
+    context, stack = Context(), ExitStack()
+    for manager in (remembering_secrets(), sentry_sdk.isolation_scope(), sentry_secrets.hiding_secrets("id")):
+        context.run(stack.enter_context, manager)
+    try:
+        yield context.run(lambda: Secret(MARKER).reveal())
+    finally:
+        context.run(stack.close)
+
+
+def test_a_running_jobs_trace_has_no_secret_of_a_job_that_shares_its_pool(pool, start_sentry):
+    def handler(text):
+        pool.call(len, text)
+        with another_attempt_with_a_secret() as secret:
+            pool.call(run_program, secret)
+        run_program(text)
+
+    sent = start_sentry()
+
+    run_in_job(with_plain_call, handler)
+
+    assert MARKER not in sent.text()
+    assert "plain-text" in sent.text("span", "transaction")
+
+
+def test_a_thread_that_outlives_the_attempt_sends_no_secret(start_sentry):
+    def work():
+        text = texts.get()
+        run_program(text)
+        capture_exception(text)
+
+    sent, texts, thread = start_sentry(), SimpleQueue(), threading.Thread(target=work, daemon=True)
+
+    run_in_job(with_secret_call, lambda text: thread.start())
+    texts.put(MARKER)
+    thread.join()
+
+    assert MARKER not in sent.text()
+    assert "ValueError" in sent.text("event")
+
+
+def test_a_job_keeps_its_details_while_another_attempt_has_a_secret(start_sentry):
+    sent = start_sentry()
+    without_secret.enqueue("run_program", "plain-text")
+
+    with another_attempt_with_a_secret():
+        run_jobs(raise_errors=False)
+
+    event = sent.events()[-1]
+    assert "plain-text" in str(event["breadcrumbs"])
+    assert "plain-text" in event["exception"]["values"][0]["stacktrace"]["frames"][-1]["vars"]["text"]
+    assert "plain-text" in sent.text("span", "transaction")

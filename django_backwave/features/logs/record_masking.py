@@ -52,8 +52,14 @@ def _mask_exc_info(exc_info: Any) -> Any:
     return exc_info
 
 
+def _mask_bytes(data: bytes | bytearray) -> bytes | bytearray:
+    text = str(data, errors="surrogateescape")
+    masked = mask_secrets(text)
+    return data if masked == text else masked.encode(errors="surrogateescape")
+
+
 def mask_value(value: Any, depth: int = 0) -> Any:
-    """Return a value with masked text and exceptions.
+    """Return a value with masked text, bytes and exceptions.
 
     Containers belong to the caller, so one with a secret is copied into its built-in class. Any other stays
     the same object, because records may share one, as those about a dead letter's mail do.
@@ -61,6 +67,8 @@ def mask_value(value: Any, depth: int = 0) -> Any:
     kind = type(value)  # isinstance() would load a lazy object
     if issubclass(kind, str):
         return mask_secrets(value)
+    if issubclass(kind, bytes | bytearray):
+        return _mask_bytes(value)
     if issubclass(kind, BaseException):
         return without_secrets(value)
     if depth >= _MAX_DEPTH:
