@@ -7,7 +7,7 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from django_backwave.core.latches import ParentsOrChildren
+from django_backwave.core.latches import DETACHED_PARENT, ParentsOrChildren
 from django_backwave.models import Latch
 from django_backwave.store.database import clock, compiled
 from django_backwave.store.database.compiled import Statement, compile_select
@@ -79,7 +79,8 @@ class Workflow:
 
 
 def _real_latches(using: str) -> QuerySet[Latch]:
-    return Latch.objects.using(using).only("parent_id", "child").readable().exclude(is_ordering_latch())
+    latches = Latch.objects.using(using).only("parent_id", "child").readable()
+    return latches.exclude(is_ordering_latch()).exclude(parent_id=DETACHED_PARENT)
 
 
 @compiled.cached_statement

@@ -10,6 +10,7 @@ from django.db import OperationalError, connection, connections, transaction
 from django_backwave import GiveUp, JobState, job, operations
 from django_backwave.exceptions import ParentPruned
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.workflow import Workflow
 from django_backwave.operations import DeleteResult
 from django_backwave.testing import run_jobs
 
@@ -146,6 +147,16 @@ def test_child_that_matches_parents_by_position_gets_an_error():
     with pytest.raises(ParentPruned, match="no longer at their places"):
         list(report.parents(as_given=True))
     assert report.parents().counts() == {JobState.READY: 1}
+
+
+def test_detached_children_stay_in_workflows_of_their_own():
+    batches = [enqueue_counts(), enqueue_counts()]
+    report, _ = (sum_visits.using(after=each).enqueue() for each in batches)
+
+    erase(batches[0][0], batches[1][0])
+
+    workflow = Workflow(UUID(report.id), using="default")
+    assert workflow.depths() == {UUID(batches[0][1].id).int: 1, UUID(report.id).int: 2}
 
 
 def test_copy_of_a_detached_child_lacks_the_same_parents():
