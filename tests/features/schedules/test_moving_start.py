@@ -72,10 +72,14 @@ def test_constant_start_in_the_future_is_accepted(microsecond):
 
 @pytest.mark.parametrize(
     ("start", "expected"),
-    [(date(2026, 3, 5), {"code:tick": march(12)}), (date(2026, 3, 1), {}), (date(2026, 3, 20), {})],
+    [
+        (date(2026, 3, 5), {"code:tick": march(12)}),
+        (date(2026, 3, 1), {}),
+        (date(2026, 3, 20), {"code:tick": march(20)}),
+    ],
     ids=["today", "unchanged", "postponed"],
 )
-def test_start_that_moves_to_today_is_reported(start, expected, deploy):
+def test_moved_start_that_puts_a_job_off_is_reported(start, expected, deploy):
     deploy(WEEK, 4 * DAY, start=date(2026, 3, 1))
     declared = declare_schedule(WEEK, tz="UTC", start=start)
 
