@@ -334,9 +334,9 @@ def test_the_projects_callback_for_transactions_finds_the_keys_that_are_removed(
             del span["data"]["thread.name"]
         return event
 
-    if "before_send_transaction" not in DEFAULT_OPTIONS:
-        pytest.skip("this SDK has no transactions")
-    sent = start_sentry(before_send_transaction=before_send_transaction)
+    # SDK 3 has no transactions, so there only the attempt's spans are checked.
+    options = {"before_send_transaction": before_send_transaction}
+    sent = start_sentry(**options if "before_send_transaction" in DEFAULT_OPTIONS else {})
     with_argument.enqueue("run_program", MARKER)
 
     run_jobs(raise_errors=False)
