@@ -24,6 +24,7 @@ from sentry_sdk.integrations.threading import ThreadingIntegration
 
 from django_backwave import Secret, StepFailed, job
 from django_backwave.base.masking import remembering_secrets
+from django_backwave.client import discovery, registry
 from django_backwave.contrib import sentry_secrets
 from django_backwave.features.logs.capture import capture_in_test
 from django_backwave.testing import run_jobs
@@ -366,6 +367,19 @@ def with_secret_call(token: Secret):
 @job(max_attempts=1)
 def with_plain_call(text):
     calls.pop()(text)
+
+
+#: Only this module's tests know these handlers, because the system checks of others would report them.
+SECRET_HANDLERS = {
+    each.job_name: registry._registry._tasks.pop(each.job_name)
+    for each in (with_argument, in_a_coroutine, in_a_caught_step, with_secret_call)
+}
+
+
+@pytest.fixture(autouse=True)
+def _register_secret_handlers(monkeypatch):
+    discovery.discover_once()
+    monkeypatch.setattr(registry._registry, "_tasks", registry._registry._tasks | SECRET_HANDLERS)
 
 
 def run_in_job(task, function):

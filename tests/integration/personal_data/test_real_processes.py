@@ -101,10 +101,11 @@ def test_project_without_secrets_imports_nothing_for_them(tmp_path):
     modules = [
         name for name in process.stdout.split() if name.startswith(("django_backwave", "cryptography"))
     ]
-    assert [name for name in modules if "secret" in name or "crypt" in name] == []
+    search = "django_backwave.client.arguments.secret_search"  # it finds out that there are none
+    assert [name for name in modules if "secret" in name or "crypt" in name] == [search]
 
 
 def test_enqueue_without_keys_fails_although_nothing_has_imported_secret(tmp_path):
     process = run_project(tmp_path, "from django_backwave import Secret", "Secret")
 
-    assert "import Secret by name, outside TYPE_CHECKING" in process.stderr
+    assert "MissingEncryptionKey" in process.stderr
