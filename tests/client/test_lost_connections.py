@@ -27,6 +27,11 @@ CUT = "cut"
 INSERT = b'INSERT INTO "django_backwave_job"'
 
 
+def direct_jobs():
+    """Return the jobs over a connection that the proxy doesn't hold up."""
+    return Job.objects.using("default")
+
+
 @dataclass
 class BreakableConnection:
     """The line over which jobs are enqueued."""
@@ -38,14 +43,14 @@ class BreakableConnection:
 
         ``back``: whether the next connection is let through.
         """
-        before = Job.objects.count()
+        before = direct_jobs().count()
         self.proxy.swallow(word, after=after, forward=landed)
 
         def cut() -> None:
             try:
                 wait_until(self.proxy.swallowed.is_set)
                 if landed:
-                    wait_until(lambda: Job.objects.count() > before)
+                    wait_until(lambda: direct_jobs().count() > before)
                 self.proxy.cut()
                 if back:
                     self.proxy.restore()
@@ -118,7 +123,7 @@ def enqueue_and_disconnect(database_proxy, way, landed, **options):
     with pytest.raises(EnqueueOutcomeUnknown) as caught:
         call()
     thread.join(60)
-    assert Job.objects.count() == (WAYS[way][2] if landed else 0)
+    assert direct_jobs().count() == (WAYS[way][2] if landed else 0)
     return caught.value
 
 
@@ -130,8 +135,8 @@ def test_replay_after_a_lost_connection_creates_each_job_once(database_proxy, se
 
     results = [each.enqueue() for each in error.prepared for _ in range(2)]
 
-    assert Job.objects.count() == WAYS[way][2] == len(error.prepared)
-    assert {str(pk) for pk in Job.objects.values_list("pk", flat=True)} == {one.id for one in results}
+    assert direct_jobs().count() == WAYS[way][2] == len(error.prepared)
+    assert {str(pk) for pk in direct_jobs().values_list("pk", flat=True)} == {one.id for one in results}
     assert all(one.created for one in results)
     assert [each.resolve() for each in error.prepared] == [Resolution.APPLIED] * len(error.prepared)
 
@@ -153,7 +158,7 @@ def test_resolve_after_a_lost_connection_is_correct_and_repeatable(database_prox
             with pytest.raises(OperationExpired, match="resolved as not applied") as caught:
                 each.enqueue()
             assert caught.value.disposition == "known_not_applied"
-    unfinished = Job.objects.filter(finished_at=None)
+    unfinished = direct_jobs().filter(finished_at=None)
     assert unfinished.count() == (WAYS[way][2] if landed else 0)
     assert (Entry.objects.count() == 1) is (landed and way == "in a block")
 
@@ -217,7 +222,7 @@ def test_a_transaction_that_has_lost_its_connection_is_known_not_to_be_applied(d
     thread.join(60)
 
     assert caught.value.disposition == "known_not_applied"
-    assert Job.objects.count() == 0
+    assert direct_jobs().count() == 0
 
 
 def test_lost_commit_without_an_enqueue_raises_operational_error(database_proxy):
@@ -278,7 +283,7 @@ def disconnect_around_commit(proxy, landed):
     try:
         wait_until(proxy.swallowed.is_set)
         if landed:
-            wait_until(Operation.objects.filter(job_id__isnull=False).exists)
+            wait_until(Operation.objects.using("default").filter(job_id__isnull=False).exists)
         proxy.cut()
         proxy.restore()
     finally:

@@ -60,14 +60,3 @@ def test_only_the_tenants_rows_are_deleted_even_beside_similar_names(clear_tenan
     assert clear_tenant("acme", actor="ana") == []
 
     assert stored_rows() == of_others
-
-
-@pytest.mark.django_db(databases=["default", "other"])
-def test_undelivered_job_in_an_outbox_is_deleted(clear_tenant, settings):
-    settings.BACKWAVE = settings.BACKWAVE | {"DATABASE": "default", "OTHER_DATABASES": ["other"]}
-    with as_tenant("acme"):
-        jobs.report_tenant.using(outbox="other").enqueue()
-
-    assert clear_tenant("acme", actor="ana", outboxes=["other"]) == []
-
-    assert not Job.objects.using("other").exists()

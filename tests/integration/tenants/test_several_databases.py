@@ -5,7 +5,9 @@ from uuid import UUID
 import pytest
 
 from django_backwave import on_shard, operations
+from django_backwave.models import Job
 from django_backwave.testing import run_jobs
+from tests.docs.code_blocks import find_code_block
 from tests.integration.shards.conftest import module_shards, shards  # noqa: F401
 from tests.integration.shards.support import SHARDED
 from tests.integration.tenants import jobs
@@ -39,3 +41,13 @@ def test_erasure_spares_other_tenants_jobs_in_the_outbox():
     run_jobs(database="us")
 
     assert [run.result.output for run in run_jobs(database="eu")] == ["globex", None]
+
+
+def test_manuals_clear_tenant_deletes_an_undelivered_job_in_an_outbox():
+    exec(find_code_block("tenants.md", "def clear_tenant"), recipe := {})  # noqa: S102
+    with as_tenant("acme"):
+        jobs.report_tenant.using(outbox="us", database="eu").enqueue()
+
+    assert recipe["clear_tenant"]("acme", actor="ana", outboxes=["us"]) == []
+
+    assert not Job.objects.using("us").exists()
