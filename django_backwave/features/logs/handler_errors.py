@@ -13,6 +13,7 @@ from django_backwave.base.masking import mask_secrets
 from django_backwave.core.error_chains import walk_error_chain
 from django_backwave.store.database.open_transactions import handler_has_transaction
 from django_backwave.worker.project.logger_guard import GUARDED_PREFIXES
+from django_backwave.worker.reporting.mail_sender import this_thread
 
 type CallHandlers = Callable[[logging.Logger, logging.LogRecord], None]
 
@@ -41,16 +42,22 @@ def _patch_for_startup() -> None:
 
 
 def with_tolerance(original: CallHandlers) -> CallHandlers:
-    """Wrap ``Logger.callHandlers``, so that it prints the errors that are tolerated and raises the others."""
+    """Wrap ``Logger.callHandlers``, so that it prints the errors that are tolerated and raises the others.
+
+    The wrapper also tells ``mail_sender.py`` which mails come from a log handler.
+    """
 
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
         being_handled = sys.exception()
+        was_in_log_handler, this_thread.is_in_log_handler = this_thread.is_in_log_handler, True
         try:
             original(self, record)
         except Exception as error:
             if not _is_tolerated(error, record, being_handled):
                 raise
             _print_error(error, record)
+        finally:
+            this_thread.is_in_log_handler = was_in_log_handler
 
     return call_handlers
 

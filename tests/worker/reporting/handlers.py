@@ -1,12 +1,30 @@
 """Handlers and a receiver for workers with `tests.worker.reporting.settings`."""
 
+import logging
 import os
 
 from django.conf import settings
 
 from django_backwave import job
 from django_backwave.compat import task, task_finished
+from django_backwave.worker.reporting import mail_sender
 from tests.support.processes import append_line, wait_until
+
+# A busy machine must not make an exit merge mails, or give them up.
+mail_sender.MAX_EXIT_SECONDS = 1e6
+
+if os.environ.get("BACKWAVE_TEST_BASIC_CONFIG") == "yes":
+    logging.basicConfig(format="%(levelname)s %(message)s")
+
+
+@job
+def log_line(logger: str, level: int, text: str) -> None:
+    logging.getLogger(logger).log(level, text)
+
+
+@job(process=True)
+def log_error_in_runner(text: str) -> None:
+    logging.getLogger("django.payments").error(text)
 
 
 @job(discard_on=LookupError)

@@ -6,6 +6,7 @@ BACKWAVE_TEST_RECEIVERS  `yes` for a receiver of `task_finished`, or `quick` for
 """
 
 import json
+import logging
 import os
 from pathlib import Path
 
@@ -30,16 +31,22 @@ class JournalBackend(BaseEmailBackend):
         return len(messages)
 
 
+class WaitingLogHandler(logging.Handler):
+    def emit(self, record):
+        wait_for_go_file()
+
+
 ADMINS = ["ops@example.com" if django.VERSION >= (6, 0) else ("Ops", "ops@example.com")]
 if django.VERSION >= (6, 1):
     MAILERS = {"default": {"BACKEND": f"{__name__}.JournalBackend"}}
 else:
     EMAIL_BACKEND = f"{__name__}.JournalBackend"
 
-BACKWAVE["MODULES"].append("tests.worker.reporting.handlers")  # noqa: F405
+BACKWAVE["MODULES"].insert(0, "tests.worker.reporting.handlers")  # noqa: F405 - before the overrides
 
 _CONSOLE = {"class": "logging.StreamHandler"}
 _MAIL = {"class": "django.utils.log.AdminEmailHandler", "level": "ERROR"}
+_SLOW = {"()": WaitingLogHandler, "level": "ERROR"}
 _ROOT_AT_INFO = {"handlers": {"console": _CONSOLE}, "root": {"handlers": ["console"], "level": "INFO"}}
 LOGGING_BY_NAME = {
     "default": None,
@@ -47,6 +54,23 @@ LOGGING_BY_NAME = {
     "root mails too": {
         "handlers": {"console": _CONSOLE, "mail": _MAIL},
         "root": {"handlers": ["console", "mail"], "level": "INFO"},
+    },
+    "slow log handler": {"handlers": {"slow": _SLOW}, "loggers": {"django": {"handlers": ["slow"]}}},
+    "root only mails": {"handlers": {"mail": _MAIL}, "root": {"handlers": ["mail"]}},
+    "console on the worker's logger": {
+        "handlers": {"console": _CONSOLE},
+        "loggers": {"django_backwave.worker": {"handlers": ["console"]}},
+    },
+    "console for the worker's errors": {
+        "handlers": {"console": _CONSOLE | {"level": "ERROR"}},
+        "loggers": {"django_backwave.worker": {"handlers": ["console"]}},
+    },
+    "console on the package's logger": {
+        "handlers": {"console": _CONSOLE},
+        "loggers": {"django_backwave": {"handlers": ["console"]}},
+    },
+    "customers silenced": {
+        "loggers": {"shop": {"level": "INFO"}, "shop.customers": {"handlers": [], "propagate": False}},
     },
     "tasks logger named": _ROOT_AT_INFO | {"loggers": {"django.tasks": {}, "django_tasks": {}}},
 }

@@ -20,7 +20,7 @@ from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.core.driver_harness import make_claimed
 from tests.support.processes import read_journal
-from tests.worker.reporting.support import drain_with_reports
+from tests.worker.reporting.support import drain_with_reports, enqueue_doomed_jobs, enqueue_task
 from tests.worker.support import enqueue
 
 PACKAGE_LOGGER = logging.getLogger("django_backwave")
@@ -40,6 +40,58 @@ def test_djangos_lines_repeat_the_workers_only_on_request(tmp_path, logging_name
     assert len(process.lines_with(f"job={job.pk}")) == 1
     assert len(process.lines_with(f"Task id={job.pk}")) == djangos_lines
     assert read_journal(tmp_path / "finished") == [f"{job.pk} succeeded"]
+
+
+@real_worker
+@pytest.mark.process
+@pytest.mark.only_on("sqlite")
+@pytest.mark.parametrize(
+    "environment",
+    [
+        {"BACKWAVE_TEST_LOGGING": "default"},
+        {"BACKWAVE_TEST_LOGGING": "root only mails"},
+        {"BACKWAVE_TEST_LOGGING": "console on the worker's logger"},
+        {"BACKWAVE_TEST_LOGGING": "console for the worker's errors"},
+        {"BACKWAVE_TEST_LOGGING": "console on the package's logger"},
+        {"BACKWAVE_TEST_BASIC_CONFIG": "yes"},
+    ],
+    ids=lambda environment: " ".join(*environment.items()).removeprefix("BACKWAVE_TEST_"),
+)
+def test_each_line_appears_exactly_once(tmp_path, environment):
+    healthy, [doomed] = enqueue("write_to_journal", tmp_path / "journal", "paid"), enqueue_doomed_jobs(1)
+
+    # Without the checks, the handlers' modules are imported after the worker has set up its logging.
+    process = drain_with_reports(tmp_path, "--skip-checks", **environment)
+
+    for part in ("action=worker_started", f"job={healthy.pk}", f"job={doomed.pk}", "action=worker_stopped"):
+        assert len(process.lines_with(part)) == 1, process
+
+
+@real_worker
+@pytest.mark.process
+@pytest.mark.only_on("sqlite")
+def test_logger_that_the_project_has_silenced_prints_no_info(tmp_path):
+    enqueue_task("log_line", "shop.customers", logging.INFO, "ana@example.com")
+    enqueue_task("log_line", "shop.customers", logging.WARNING, "the address is unknown")
+    enqueue_task("log_line", "shop.orders", logging.INFO, "the order is packed")
+
+    process = drain_with_reports(tmp_path, BACKWAVE_TEST_LOGGING="customers silenced")
+
+    assert not process.lines_with("ana@example.com")
+    assert process.lines_with("the address is unknown")  # Python prints that in any process
+    assert process.lines_with("the order is packed")
+
+
+def test_celerys_handler_skips_a_line_that_the_projects_console_prints(root_handler_at_info, capsys):
+    logging.root.handlers = [celerys := logging.StreamHandler()]
+    PACKAGE_LOGGER.handlers = [logging.StreamHandler()]
+
+    with restoring_levels():
+        log_to_console(1, no_style(), celery_handlers=[celerys])
+        logging.getLogger("django_backwave.worker").info("action=worker_started")
+        logging.getLogger("shop").info("the order is packed")
+
+    assert capsys.readouterr().err == "action=worker_started\nthe order is packed\n"
 
 
 @real_worker

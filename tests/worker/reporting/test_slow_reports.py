@@ -1,4 +1,4 @@
-"""A slow mail server or receiver loses no report. One that hangs stops no worker, and hides no loss."""
+"""A slow log handler or receiver loses no report. One that hangs stops no worker, and hides no loss."""
 
 import signal
 import threading
@@ -8,19 +8,23 @@ import pytest
 from django_backwave import JobState
 from django_backwave.core.driver.driver import Driver
 from django_backwave.core.protocol import Claim, Scan, Settle
-from django_backwave.models import Job, Worker
 from django_backwave.signals import job_abandoned
 from django_backwave.worker import clock
 from django_backwave.worker.processes import dead_workers
 from tests.core.driver_harness import START, DriverHarness, commands_of_kind
-from tests.support.factories import WORKER, job_with_expired_lease, ready_job
+from tests.support.factories import WORKER, job_with_expired_lease
 from tests.support.processes import WAIT_TIMEOUT, read_journal, wait_until
 from tests.worker.reporting.support import (
+    NEVER_HUNG,
+    NO_TIME_TO_STOP,
     REPORTER,
+    count_jobs,
     enqueue_doomed_jobs,
+    enqueue_task,
     let_reports_through,
     reporting_worker,
     sent_mails,
+    wait_until_only_reports_are_left,
 )
 from tests.worker.support import enqueue, enqueue_many, wait_for_state
 
@@ -30,21 +34,7 @@ pytestmark = [
     pytest.mark.extra_on("postgres", "mysql"),
 ]
 
-NEVER_HUNG = {f"{REPORTER}.HUNG_AFTER_SECONDS": 600.0}
-NO_TIME_TO_STOP = {"BACKWAVE_TEST_STOP_GRACE": "0", "BACKWAVE_TEST_REAL_GRACES": "yes"}
-
-
-def count_jobs(state):
-    return Job.objects.filter(state=state.value).count()
-
-
-def enqueue_task(name, **options):
-    return ready_job(now=None, name=f"tests.worker.reporting.handlers.{name}", **options)
-
-
-def wait_until_only_reports_are_left(dead_letters):
-    """Wait until the jobs have ended, and a draining worker has deleted its row."""
-    wait_until(lambda: count_jobs(JobState.DEAD_LETTERED) == dead_letters and not Worker.objects.exists())
+SLOW_LOG_HANDLER = {"BACKWAVE_TEST_LOGGING": "slow log handler"}
 
 
 def assert_each_has_a_dead_letter_line(process, jobs):
@@ -73,9 +63,9 @@ def test_exit_waits_until_each_dead_letter_is_logged_and_mailed(tmp_path):
     assert "action=worker_stopped" in process.lines[-1]
 
 
-def test_jobs_go_on_while_a_few_slow_mails_wait(tmp_path):
+def test_jobs_go_on_while_a_few_slow_log_lines_wait(tmp_path):
     enqueue_doomed_jobs(30)
-    with reporting_worker(tmp_path, "--poll", "0.05", overrides=NEVER_HUNG):
+    with reporting_worker(tmp_path, "--poll", "0.05", overrides=NEVER_HUNG, **SLOW_LOG_HANDLER):
         wait_until(lambda: count_jobs(JobState.DEAD_LETTERED) == 30)
 
         wait_for_state(enqueue("write_to_journal", tmp_path / "payments", "paid"), JobState.SUCCEEDED)
@@ -126,7 +116,7 @@ def test_claims_wait_for_a_backlog_of_reports_and_no_signal_is_lost(tmp_path):
     assert len(process.lines_with("action=attempt_ended", "outcome=succeeded")) == 900
 
 
-def test_hung_mail_stops_no_job_and_each_dropped_dead_letter_goes_to_standard_error(tmp_path):
+def test_hung_log_handler_stops_no_job_and_each_dropped_dead_letter_goes_to_standard_error(tmp_path):
     jobs = enqueue_doomed_jobs(40)
     overrides = {
         f"{REPORTER}.HUNG_AFTER_SECONDS": 0.5,
@@ -134,7 +124,8 @@ def test_hung_mail_stops_no_job_and_each_dropped_dead_letter_goes_to_standard_er
         f"{REPORTER}.MAX_QUEUE_LENGTH": 10,
         "django_backwave.worker.processes.termination.EXIT_GRACE_SECONDS": 0.1,
     }
-    with reporting_worker(tmp_path, "--poll", "0.05", "--concurrency", "2", overrides=overrides) as process:
+    arguments = ("--poll", "0.05", "--concurrency", "2")
+    with reporting_worker(tmp_path, *arguments, overrides=overrides, **SLOW_LOG_HANDLER) as process:
         wait_until(lambda: count_jobs(JobState.DEAD_LETTERED) == 40)
         process.wait_for('cause="ValueError: no stock"')  # these don't wait for the exit
         process.send(signal.SIGTERM)
@@ -148,7 +139,14 @@ def test_hung_mail_stops_no_job_and_each_dropped_dead_letter_goes_to_standard_er
 def test_stop_during_the_wait_for_reports_keeps_to_the_time_to_stop(tmp_path, arguments):
     jobs = enqueue_doomed_jobs(3)
     with reporting_worker(
-        tmp_path, "--drain", "--shutdown-timeout", "0", *arguments, overrides=NEVER_HUNG, **NO_TIME_TO_STOP
+        tmp_path,
+        "--drain",
+        "--shutdown-timeout",
+        "0",
+        *arguments,
+        overrides=NEVER_HUNG,
+        **NO_TIME_TO_STOP,
+        **SLOW_LOG_HANDLER,
     ) as process:
         wait_until_only_reports_are_left(3)
         process.send(signal.SIGTERM)
@@ -160,7 +158,9 @@ def test_stop_during_the_wait_for_reports_keeps_to_the_time_to_stop(tmp_path, ar
 
 def test_second_signal_writes_the_unsent_dead_letters_to_standard_error(tmp_path):
     jobs = enqueue_doomed_jobs(3)
-    with reporting_worker(tmp_path, "--drain", "--shutdown-timeout", "600", overrides=NEVER_HUNG) as process:
+    with reporting_worker(
+        tmp_path, "--drain", "--shutdown-timeout", "600", overrides=NEVER_HUNG, **SLOW_LOG_HANDLER
+    ) as process:
         wait_until_only_reports_are_left(3)
         process.send_until_exit(signal.SIGINT)
         assert process.wait() == 128 + signal.SIGINT
