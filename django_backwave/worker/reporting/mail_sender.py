@@ -3,6 +3,8 @@
 A handler such as Django's ``AdminEmailHandler`` still writes its mail where the record is logged, so only
 text waits here, and no traceback. Mails go out one by one. If that would take too much memory, or more time
 than the exit has, all waiting mails go out as one.
+
+A runner has no sender, because it may be killed or crash right after a job has logged why.
 """
 
 import logging
@@ -12,6 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from copy import copy
 from functools import cache
 from typing import Any, NamedTuple
@@ -23,6 +26,7 @@ from django_backwave import system
 from django_backwave.base.error_mails import suppress_mail
 from django_backwave.logs import get_logger, quote_if_needed
 from django_backwave.worker import clock
+from django_backwave.worker.project.startup_context import StartupContext
 from django_backwave.worker.project.suppress_tracing import untraced_thread
 from django_backwave.worker.reporting.dropped_reports import LAST_WRITE_SECONDS, call_with_timeout
 from django_backwave.worker.reporting.reporter import EXIT_CHECK_SECONDS, counts_as_hung
@@ -58,6 +62,7 @@ class _Mail(NamedTuple):
     message: EmailMessage
     send: Callable[..., int]
     arguments: tuple[tuple[Any, ...], dict[str, Any]]
+    variables: StartupContext  # a whole context would hold a job's objects, and its transaction's guard
 
     @property
     def subject(self) -> str:
@@ -208,8 +213,9 @@ def _send_as_one(mails: Sequence[_Mail]) -> None:
     first = mails[0]
     args, kwargs = first.arguments
     try:
+        message = _merge(mails) if mails[1:] else first.message
+        count = first.variables.copy_for_job(copy_context()).run(first.send, message, *args, **kwargs)
         # With ``fail_silently``, which Django's handler uses, only the count shows a failure.
-        count = first.send(_merge(mails) if mails[1:] else first.message, *args, **kwargs)
         problem = "the mail backend has not accepted it" if count == 0 else ""
     except BaseException as error:  # SystemExit would end the thread
         problem = f"{type(error).__name__}: {error}"
@@ -265,7 +271,8 @@ def _patch_send() -> None:
         if this_thread.is_in_log_handler and _senders and self.recipients():
             if this_thread.is_muted:
                 return 0
-            if any(sender.take(_Mail(copy(self), original, (args, kwargs))) for sender in _senders[-1:]):
+            mail = _Mail(copy(self), original, (args, kwargs), StartupContext.capture(owns_process=True))
+            if any(sender.take(mail) for sender in _senders[-1:]):
                 return 1
         return original(self, *args, **kwargs)
 

@@ -23,8 +23,9 @@ def log_line(logger: str, level: int, text: str) -> None:
 
 
 @job(process=True)
-def log_error_in_runner(text: str) -> None:
+def log_error_and_crash(text: str) -> None:
     logging.getLogger("django.payments").error(text)
+    os._exit(1)
 
 
 @job(discard_on=LookupError)

@@ -65,6 +65,11 @@ LOGGING_BY_NAME = {
         "handlers": {"console": _CONSOLE | {"level": "ERROR"}},
         "loggers": {"django_backwave.worker": {"handlers": ["console"]}},
     },
+    "console for development only": {
+        "filters": {"debug": {"()": "django.utils.log.RequireDebugTrue"}},
+        "handlers": {"console": _CONSOLE | {"filters": ["debug"]}},
+        "loggers": {"django_backwave.worker": {"handlers": ["console"]}},
+    },
     "console on the package's logger": {
         "handlers": {"console": _CONSOLE},
         "loggers": {"django_backwave": {"handlers": ["console"]}},

@@ -53,6 +53,7 @@ def test_djangos_lines_repeat_the_workers_only_on_request(tmp_path, logging_name
         {"BACKWAVE_TEST_LOGGING": "console on the worker's logger"},
         {"BACKWAVE_TEST_LOGGING": "console for the worker's errors"},
         {"BACKWAVE_TEST_LOGGING": "console on the package's logger"},
+        {"BACKWAVE_TEST_LOGGING": "console for development only"},
         {"BACKWAVE_TEST_BASIC_CONFIG": "yes"},
     ],
     ids=lambda environment: " ".join(*environment.items()).removeprefix("BACKWAVE_TEST_"),

@@ -5,6 +5,7 @@ import logging
 import math
 import threading
 import weakref
+from contextvars import ContextVar, copy_context
 from types import SimpleNamespace
 
 import django
@@ -171,6 +172,19 @@ def test_waiting_mail_keeps_no_variable_of_its_traceback(server, sender, monkeyp
 
     assert not sender.is_done_within(0.0)
     assert export() is None
+
+
+def test_backend_sees_the_plain_context_variables_of_the_log_call(server, sender):
+    tenant, seen = ContextVar("tenant", default="public"), []
+    server.answer = lambda: seen.append(tenant.get())
+    context = copy_context()
+    context.run(tenant.set, "acme")
+    context.run(logger.error, "payment 0 has failed")
+    logger.error("payment 1 has failed")
+
+    open_gate_and_finish(server, sender)
+
+    assert seen == ["acme", "public"]
 
 
 def refuse_connection():

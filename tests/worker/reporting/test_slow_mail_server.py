@@ -14,6 +14,7 @@ from tests.worker.reporting.support import (
     NO_TIME_TO_STOP,
     REPORTER,
     count_jobs,
+    drain_with_reports,
     enqueue_doomed_jobs,
     enqueue_task,
     let_reports_through,
@@ -55,11 +56,8 @@ def test_payments_and_their_lines_pass_the_waiting_mails(tmp_path, logging_name)
     assert not process.lines_with("action=mail_unsent")
 
 
-@pytest.mark.parametrize(
-    "arguments", [("log_line", "django.payments", logging.ERROR), ("log_error_in_runner",)]
-)
-def test_job_that_logs_an_error_does_not_wait_for_its_mail(tmp_path, arguments):
-    job = enqueue_task(*arguments, "the card was declined")
+def test_job_that_logs_an_error_does_not_wait_for_its_mail(tmp_path):
+    job = enqueue_task("log_line", "django.payments", logging.ERROR, "the card was declined")
     with reporting_worker(tmp_path, *LONG_STOP, overrides=NEVER_HUNG):
         wait_for_state(job, JobState.SUCCEEDED)
         let_reports_through(tmp_path)
@@ -68,22 +66,18 @@ def test_job_that_logs_an_error_does_not_wait_for_its_mail(tmp_path, arguments):
     assert mail["subject"] == "[Django] ERROR: the card was declined"
 
 
-def test_dismissed_runner_names_its_unsent_mail(tmp_path):
-    enqueue_task("log_error_in_runner", "the card was declined")
-    overrides = {
-        "django_backwave.features.runners.runner_loop.MAIL_GRACE_SECONDS": 0.0,
-        "django_backwave.features.runners.pool.EXIT_GRACE_SECONDS": 600.0,
-    }
-    with reporting_worker(tmp_path, "--drain", overrides=overrides) as process:
-        assert process.wait() == 0
+def test_runner_that_crashes_after_an_error_has_mailed_it(tmp_path):
+    enqueue_task("log_error_and_crash", "the ledger is corrupt", max_attempts=1)
 
-    assert process.lines_with("action=mail_unsent", "the card was declined")
+    drain_with_reports(tmp_path)
+
+    assert "[Django] ERROR: the ledger is corrupt" in [mail["subject"] for mail in sent_mails(tmp_path)]
 
 
-def test_spent_worker_is_replaced_while_its_mails_wait(tmp_path):
+def test_spent_workers_are_replaced_while_their_mails_wait(tmp_path):
     enqueue_doomed_jobs(4)
     with reporting_worker(
-        tmp_path, *LONG_STOP, "--processes", "1", "--max-jobs", "4", overrides=NEVER_HUNG
+        tmp_path, *LONG_STOP, "--processes", "1", "--max-jobs", "2", overrides=NEVER_HUNG
     ) as process:
         wait_until(lambda: count_jobs(JobState.DEAD_LETTERED) == 4)
         wait_for_state(enqueue("write_to_journal", tmp_path / "payments", "paid"), JobState.SUCCEEDED)
@@ -94,7 +88,7 @@ def test_spent_worker_is_replaced_while_its_mails_wait(tmp_path):
         assert process.wait() == 0
 
     assert len(sent_mails(tmp_path)) == 4
-    assert len(process.lines_with("action=child_ended", "recycled=True")) == 1
+    assert len(process.lines_with("action=child_ended", "recycled=True")) == 2
 
 
 def test_supervisor_restarts_a_crashed_worker_and_stops_while_the_server_hangs(tmp_path):
