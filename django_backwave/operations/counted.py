@@ -1,24 +1,23 @@
-"""A change by filter that somebody confirms: count the jobs first, and then change only those.
+"""Counts and changes jobs by a filter, for the admin, ``backwave_jobs`` and the ``*_matching`` functions.
 
-A count keeps the ids of its jobs. The change checks the filter again under each job's lock. So a job that has
-entered the selection since the count is not touched, and neither is one that has left it.
+A change that somebody confirms counts first, and keeps the ids of its jobs. Each transaction changes at most
+``BATCH_SIZE`` jobs, and checks the filter again under their locks. So a job that has entered the selection
+since the count is not touched, and neither is one that has left it.
 
-This module needs the models, so ``operations`` doesn't import it.
+This module needs the models, so ``operations`` imports it only inside functions.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from datetime import datetime
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
 from itertools import batched
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
 from django.db.models import Q
 
 from django_backwave.client.name_checks import check_discard_done_flag, check_operator_note
-from django_backwave.client.notes import Tag
 from django_backwave.core.states import PENDING, JobState
 from django_backwave.monitoring.reads import cascades
 from django_backwave.operations import conditions
@@ -41,6 +40,24 @@ class Selection:
     states: Collection[JobState] = ()
     using: str
     only: bulk.IdFilter = list
+
+    @classmethod
+    def from_filters(cls, verb: Verb, *, using: str, **filters: Any) -> "Selection":
+        """Select by the filters of the ``*_matching`` functions. Raises TypeError or ValueError."""
+        is_for_pending, state, lane = verb in ("cancel", "run_now"), filters.get("state"), filters.get("lane")
+        where = conditions.build_job_filter(**filters, or_laneless=is_for_pending)
+        if verb == "discard":
+            conditions.check_discardable(state)
+        only: bulk.IdFilter = list
+        if lane and is_for_pending:
+            only = partial(conditions.filter_ids_by_lane, lane, using=using)
+        return cls(verb=verb, where=where, states=conditions.parse_states(state), using=using, only=only)
+
+    def change_next_batch(self, cursor: UUID | None, **options: Any) -> "ChangedBatch":
+        """Change the batch that starts at ``cursor``, without a count. ``options`` are as for ``change``."""
+        ids, rest = self._next_batch(cursor)
+        batches = _change_in_batches(self, self.only(ids), self.condition, options)
+        return ChangedBatch({pk: result for results in batches for pk, result in results.items()}, rest)
 
     def count(
         self, *, start: UUID | None = None, limit: int | None = None, max_scans: int | None = None
@@ -92,6 +109,20 @@ class Selection:
         return bulk.next_batch_by_id(self.condition, cursor, self.using)
 
 
+class ChangedBatch(NamedTuple):
+    """The result for each job of one batch. ``rest`` is the next batch's cursor, or None at the end."""
+
+    results: dict[UUID, Enum]
+    rest: UUID | None
+
+
+class ChangedJobs(NamedTuple):
+    """The results of a confirmed change, and the counted jobs that had left the selection by then."""
+
+    results: dict[UUID, Enum]
+    no_longer_matching: list[UUID]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CountedJobs:
     """The jobs that a count has found, in the order in which they are changed.
@@ -108,34 +139,32 @@ class CountedJobs:
 
     def count_descendants(self) -> cascades.DescendantCount:
         """Count the other jobs that a cancel or a discard would cancel, or that a requeue would restore."""
-        counters: dict[Verb, Callable[..., cascades.DescendantCount]] = {
-            "cancel": cascades.count_cancelled_by_cancel,
-            "discard": cascades.count_cancelled_by_discard,
-            "requeue": cascades.count_restored_by_requeue,
-        }
-        count = counters.get(self.selection.verb)
-        return count(self.job_ids, using=self.selection.using) if count else cascades.DescendantCount(0)
+        return cascades.count_descendants(self.selection.verb, self.job_ids, using=self.selection.using)
 
-    def change(self, *, actor: str, **options: Any) -> dict[UUID, Enum]:
-        """Change the jobs, and return their results. A job that no longer matches has none.
+    def change(
+        self, *, after_batch: Callable[[Mapping[UUID, Enum]], None] = lambda _: None, **options: Any
+    ) -> ChangedJobs:
+        """Change the jobs, and pass the results of each transaction to ``after_batch``.
 
-        A requeue takes the options ``reset_failures`` and ``spare_outdated``, and its results include the
-        descendants. A discard takes ``note`` and ``done``.
+        Each verb takes the option ``actor``. A requeue also takes ``reset_failures`` and ``spare_outdated``,
+        and its results include the descendants. A discard also takes ``note`` and ``done``.
         """
-        results: dict[UUID, Enum] = {}
-        for batch_results in self.change_in_batches(actor=actor, **options):
-            results |= batch_results
-        return results
-
-    def change_in_batches(self, *, actor: str, **options: Any) -> Iterator[Mapping[UUID, Enum]]:
-        """Like ``change``, but yield the results of each transaction."""
-        selection, matching = self.selection, self.selection.condition
-        if selection.takes_ended_jobs and self.start is not None:
+        matching = self.selection.condition
+        if self.selection.takes_ended_jobs and self.start is not None:
             # Spare a job that was requeued after the count and has failed again: nobody saw that failure.
             matching &= bulk.ended_before(self.start)
-        change = partial(_STORE_FUNCTIONS[selection.verb], matching=matching, using=selection.using)
-        for batch in batched(self.job_ids, bulk.BATCH_SIZE):
-            yield change(batch, actor=actor, **options)
+        results: dict[UUID, Enum] = {}
+        for batch_results in _change_in_batches(self.selection, self.job_ids, matching, options):
+            after_batch(batch_results)
+            results |= batch_results
+        return ChangedJobs(results, [job_id for job_id in self.job_ids if job_id not in results])
+
+
+def _change_in_batches(
+    selection: Selection, job_ids: list[UUID], matching: Q, options: dict[str, Any]
+) -> Iterator[Mapping[UUID, Enum]]:
+    for batch in batched(job_ids, bulk.BATCH_SIZE):
+        yield _STORE_FUNCTIONS[selection.verb](batch, matching=matching, using=selection.using, **options)
 
 
 def _discard(job_ids: Collection[UUID], *, note: str = "", done: bool | None = None, **how: Any) -> Any:
@@ -148,32 +177,3 @@ _STORE_FUNCTIONS: dict[Verb, Callable[..., Mapping[UUID, Enum]]] = {
     "discard": _discard,
     "run_now": change_jobs.run_now,
 }
-
-
-def count_matching(
-    verb: Verb,
-    *,
-    queue: str | None = None,
-    name: str | None = None,
-    state: JobState | Collection[JobState] | None = None,
-    enqueued_before: datetime | None = None,
-    tag: Tag | None = None,
-    lane: str | None = None,
-    sequence: str | None = None,
-    error: str | None = None,
-    using: str,
-) -> CountedJobs:
-    """Count all jobs that match the ``*_matching`` functions' filters. Raises TypeError or ValueError."""
-    is_for_pending = verb in ("cancel", "run_now")
-    where = conditions.build_job_filter(
-        queue, name, state, enqueued_before, tag, lane, error, or_laneless=is_for_pending, sequence=sequence
-    )
-    if verb == "discard":
-        conditions.check_discardable(state)
-    selection = Selection(verb=verb, where=where, states=conditions.parse_states(state), using=using)
-    if lane and is_for_pending:
-        selection = replace(selection, only=partial(conditions.filter_ids_by_lane, lane, using=using))
-    counted = selection.count()
-    if not (counted.job_ids or counted.left_out):
-        conditions.warn_of_misspelt_names(queue, name, using)
-    return counted

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.ma
 
 
 def count(verb, **filters):
-    return counted.count_matching(verb, using="default", **{"name": "step"} | filters)
+    return counted.Selection.from_filters(verb, using="default", **{"name": "step"} | filters).count()
 
 
 def dead_letter():
@@ -41,7 +41,7 @@ def test_cancel_spares_jobs_that_have_entered_or_left_the_selection():
     start_job(enters)
 
     assert len(found.job_ids) == 2
-    assert found.change(actor="ana") == {UUID(stays.id): CancelResult.ASKED_TO_STOP}
+    assert found.change(actor="ana") == ({UUID(stays.id): CancelResult.ASKED_TO_STOP}, [UUID(leaves.id)])
     assert list(Action.objects.values_list("actor", "job_id")) == [("ana", UUID(stays.id))]
 
 
@@ -54,7 +54,7 @@ def test_dead_letters_that_failed_after_the_count_are_spared(clock, verb, state)
     finish_job(fails_again, FATAL)
     new = dead_letter()
 
-    assert list(found.change(actor="ana")) == [UUID(stays.id)]
+    assert list(found.change(actor="ana").results) == [UUID(stays.id)]
     assert job_states(stays, fails_again, new) == f"{state} dead-lettered dead-lettered"
 
 
@@ -64,7 +64,7 @@ def test_run_now_spares_a_job_that_has_moved_to_another_queue():
     found = count("run_now", queue="mail")
     Job.objects.filter(pk=moves.id).update(queue="other")
 
-    assert list(found.change(actor="ana")) == [UUID(stays.id)]
+    assert list(found.change(actor="ana").results) == [UUID(stays.id)]
     assert job_states(stays, moves) == "ready waiting"
 
 
@@ -77,7 +77,7 @@ def test_limited_counts_reach_every_job_once(monkeypatch, verb):
     changed, found = [], selection.count(limit=2)
     while True:
         assert len(found.job_ids) <= 4
-        changed += found.change(actor="ana")
+        changed += found.change(actor="ana").results
         if found.rest is None:
             break
         found = selection.count(start=found.rest, limit=2)
@@ -101,7 +101,7 @@ def test_descendants_are_counted_as_they_are_cancelled_and_restored():
 
     requeue = count("requeue", queue=root.task.queue_name, state=JobState.CANCELLED)
     assert requeue.count_descendants() == (3, True)
-    assert len(requeue.change(actor="ana")) == 4
+    assert len(requeue.change(actor="ana").results) == 4
     assert job_states(blocked) == "cancelled"
 
 

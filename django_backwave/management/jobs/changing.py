@@ -62,9 +62,8 @@ def _count_cancelled_descendants(
     """Count the jobs that a sweep will cancel after this change. Unlike a requeue's, they get no results."""
     if is_done or verb not in ("cancel", "discard"):
         return cascades.DescendantCount(0)
-    count = cascades.count_cancelled_by_cancel if verb == "cancel" else cascades.count_cancelled_by_discard
     ids_by_database = {using: job_ids} if using else placement.group_by_database(job_ids)
-    counts = [count(ids, using=alias) for alias, ids in ids_by_database.items()]
+    counts = [cascades.count_descendants(verb, ids, using=alias) for alias, ids in ids_by_database.items()]
     return cascades.DescendantCount(sum(each.number for each in counts), all(each.exact for each in counts))
 
 
@@ -72,10 +71,12 @@ def change_matching(
     verb: counted.Verb, filters: dict[str, Any], *, confirm: Callable[[str], None], using: str, **how: Any
 ) -> Report:
     """Count the jobs that match, pass a description of the change to ``confirm``, and change those jobs."""
-    found = counted.count_matching(verb, using=using, **filters)
+    found = counted.Selection.from_filters(verb, using=using, **filters).count()
     if found.job_ids:
         confirm(_describe_change(found, is_done=bool(how.get("done"))))
-    data = _summarize(found.job_ids, {**found.left_out, **found.change(**how)}, absent="no longer matching")
+    data = _summarize(
+        found.job_ids, {**found.left_out, **found.change(**how).results}, absent="no longer matching"
+    )
     lines = [] if found.job_ids else [f"No job that matches can be {_PARTICIPLES[verb]}."]
     lines += (f"{result}: {count:,}" for result, count in data["counts"].items())
     return Report("\n".join(lines), data)

@@ -23,6 +23,16 @@ class DescendantCount(NamedTuple):
     exact: bool = True
 
 
+def count_descendants(verb: str, job_ids: Collection[UUID], *, using: str) -> DescendantCount:
+    """Count the other jobs that a cancel or a discard would cancel, or that a requeue would restore."""
+    count = {
+        "cancel": count_cancelled_by_cancel,
+        "discard": count_cancelled_by_discard,
+        "requeue": count_restored_by_requeue,
+    }.get(verb)
+    return count(job_ids, using=using) if count else DescendantCount(0)
+
+
 def count_cancelled_by_cancel(job_ids: Collection[UUID], *, using: str) -> DescendantCount:
     """Count the other jobs that would be cancelled because these jobs are."""
     return _count_waiting_descendants(job_ids, UNFINISHED, (IfFailed.WAIT, IfFailed.CANCEL), using)

@@ -4,6 +4,7 @@ import pytest
 
 from django_backwave import JobState, operations
 from django_backwave.models import Job, Latch
+from django_backwave.operations import counted
 from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.store.operate import bulk
 from tests.store.latches.support import (
@@ -101,7 +102,7 @@ def test_no_child_is_unblocked_early_between_requeue_batches(clock, monkeypatch)
     for each in (outsider, *chain):
         each.cancel()
         clock.advance(seconds=1)
-    requeue, free = bulk.actions.requeue, set()
+    requeue, free = counted._STORE_FUNCTIONS["requeue"], set()
 
     def watched(*args, **options):
         results = requeue(*args, **options)
@@ -109,7 +110,7 @@ def test_no_child_is_unblocked_early_between_requeue_batches(clock, monkeypatch)
         free.update(str(job.pk) for job in Job.objects.filter(state=JobState.READY))
         return results
 
-    monkeypatch.setattr(bulk.actions, "requeue", watched)
+    monkeypatch.setitem(counted._STORE_FUNCTIONS, "requeue", watched)
     operations.requeue_matching(tag=TAG, state=JobState.CANCELLED)
 
     assert free == {chain[0].id}
@@ -124,7 +125,7 @@ def test_requeue_matching_during_a_cascading_cancel_restores_every_job(monkeypat
     for _ in range(30 * (shape == "chain")):
         last = enqueue_job(last, queue_name="book")
     first.cancel()
-    sweeper, requeue, races = LatchSweeper(), bulk.actions.requeue, [None] * 3
+    sweeper, requeue, races = LatchSweeper(), counted._STORE_FUNCTIONS["requeue"], [None] * 3
     sweeper.sweep(using="default")
 
     def after_a_sweep(*args, **options):
@@ -134,7 +135,7 @@ def test_requeue_matching_during_a_cascading_cancel_restores_every_job(monkeypat
             sweeper.sweep(using="default")
         return requeue(*args, **options)
 
-    monkeypatch.setattr(bulk.actions, "requeue", after_a_sweep)
+    monkeypatch.setitem(counted._STORE_FUNCTIONS, "requeue", after_a_sweep)
     operations.requeue_matching(queue="book", state=JobState.CANCELLED)
     sweep()
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum
+from functools import partial
 from itertools import batched
 from typing import Any, NamedTuple, cast
 from uuid import UUID
@@ -174,12 +175,9 @@ def _parse_options(form: QueryDict, operation: Operation) -> dict[str, Any]:
 def _change(
     request: HttpRequest, operation: Operation, jobs: CountedJobs, options: dict[str, Any], before: _Progress
 ) -> _Progress:
-    results: dict[UUID, Enum] = {}
-    for batch_results in jobs.change_in_batches(actor=actor_of(request), **options):
-        write_admin_log(request, operation, batch_results)
-        results |= batch_results
-    left = len(set(jobs.job_ids) - results.keys())
-    return _Progress(before.counts + Counter(results.values()), before.left + left)
+    log_batch = partial(write_admin_log, request, operation)
+    results, left = jobs.change(after_batch=log_batch, actor=actor_of(request), **options)
+    return _Progress(before.counts + Counter(results.values()), before.left + len(left))
 
 
 def _render_page(
