@@ -2,12 +2,17 @@
 
 import argparse
 import math
+import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime, time
 
+from django.conf import settings
 from django.core.management.base import CommandError
 
 from django_backwave.base.reprs import short_repr
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import QUEUE_LENGTH
 from django_backwave.core.text.user_input import (
     ambiguous_number_warning,
@@ -23,6 +28,10 @@ logger = get_logger("names")
 
 MAX_SECONDS = 10**7
 MAX_DAYS = 100_000
+
+#: The units in which commands print a duration, as in "2 h 5 min", and those of the options.
+_SECONDS_BY_UNIT = {"ms": 0.001, "s": 1, "min": 60, "h": 3600, "d": 86_400, "seconds": 1, "days": 86_400}
+_DURATION_PART = re.compile(r"\s*((?:[1-9]\d{0,2}(?:,\d{3})+|\d+)(?:\.\d+)?) ?(ms|s|min|h|d)\b", re.ASCII)
 
 
 def int_parser(minimum: int, maximum: int, unit: str = "") -> Callable[[str], int]:
@@ -50,22 +59,48 @@ def parse_days(text: str) -> float:
 
 
 def float_parser(minimum: float, maximum: float, unit: str) -> Callable[[str], float]:
-    """Return a parser of numbers between two bounds. ``unit`` appears in its messages."""
+    """Return a parser of durations between two bounds. A bare number is in ``unit``: seconds or days."""
 
     def parse(text: str) -> float:
         try:
             value = float(text)
         except ValueError:
-            value = math.nan
+            value = _printed_seconds(text) / _SECONDS_BY_UNIT[unit]
         if not minimum <= value <= maximum:  # refuses NaN, too
             raise argparse.ArgumentTypeError(
                 f"must be a number of {unit} between {minimum:,g} and {maximum:,}, got {text!r}."
             )
         if warning := ambiguous_number_warning(text, unit):
-            sys.stderr.write(f"Warning: {warning}\n")  # not logged, as the log may not reach the terminal
+            with suppress(OSError):  # a closed pipe
+                sys.stderr.write(f"Warning: {warning}\n")  # not logged: the log may not reach the terminal
         return value
 
     return parse
+
+
+def _printed_seconds(text: str) -> float:
+    """Return the seconds of a duration such as "2 h 5 min" or "1,200 s", or NaN for any other text."""
+    parts = _DURATION_PART.findall(text)
+    if not parts or _DURATION_PART.sub("", text).strip():
+        return math.nan
+    return sum(float(number.replace(",", "")) * _SECONDS_BY_UNIT[unit] for number, unit in parts)
+
+
+def parse_time(text: str) -> datetime:
+    """Parse an ISO 8601 time, or one that a command has printed. Without a zone, it is in ``TIME_ZONE``."""
+    try:
+        value = datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text.strip()))
+        earlier, later = sorted(to_utc(value.replace(fold=fold)) for fold in (0, 1))
+    except ValueError, OverflowError:
+        raise argparse.ArgumentTypeError(
+            f"must be a time such as 2027-01-31 or 2027-01-31T14:00+01:00, got {text!r}."
+        ) from None
+    if earlier != later and value.time() != time.min:  # a day has one start, even if clocks change then
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is in the hour that {settings.TIME_ZONE} repeats or skips. "
+            f"Write {earlier.isoformat()} or {later.isoformat()}."
+        )
+    return to_utc(value)
 
 
 def validate_queue_option(given: Iterable[str] | None, option: str) -> list[str]:

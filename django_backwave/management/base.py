@@ -1,41 +1,61 @@
-"""The base classes of the commands. They keep an unencodable character in the output from failing a command.
-
-Such characters occur on Windows, where a pipe or file uses a code page such as cp1252, and on other systems
-under a locale that isn't UTF-8.
-"""
+"""The base classes of the commands, which make them work alike in a shell, a pipe and ``call_command()``."""
 
 import codecs
-import io
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from typing import Any
 
-from django.core.management.base import BaseCommand
+from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-_ESCAPE_ERROR_HANDLER = "backslashreplace"
+from django_backwave.management import streams
+from django_backwave.management.keywords import parse_keywords
 
 
-class EscapingCommand(BaseCommand):
-    """Escapes each character that the output's encoding lacks, as Python does on standard error."""
+class BackWaveCommand(BaseCommand):
+    """The base of all commands. A subclass overrides ``execute_parsed`` in place of ``execute``."""
+
+    #: Whether the command was started from a shell, so that it may handle signals and end the process.
+    owns_process = False
+    verbosity = 1
+
+    def __init__(self, stdout: Any = None, stderr: Any = None, *args: Any, **kwargs: Any) -> None:
+        stdout = stdout or streams.PipeTolerantStream(sys.stdout)
+        stderr = stderr or streams.PipeTolerantStream(sys.stderr)
+        super().__init__(stdout, stderr, *args, **kwargs)
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Turn on escaping for the whole process, including ``--help`` and whatever handlers print."""
-        _set_encoding_errors(sys.stdout, _ESCAPE_ERROR_HANDLER)
-        super().run_from_argv(argv)
+        self.owns_process = True
+        streams.escape_unencodable(sys.stdout)
+        try:
+            super().run_from_argv(argv)
+        finally:
+            streams.discard_output_for_closed_pipes()
 
     def print_help(self, prog_name: str, subcommand: str) -> None:
-        """Print the text for ``manage.py help``, with escaping."""
-        with _escape_unencodable(sys.stdout):
+        """Print the text for ``manage.py help``."""
+        with streams.escaping_unencodable(sys.stdout):
             super().print_help(prog_name, subcommand)
+        streams.discard_output_for_closed_pipes()
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Turn on escaping for the duration of a ``call_command``, and then restore the caller's streams."""
+        """Parse the keywords of a ``call_command``, and escape in the caller's streams while it runs."""
+        if not self.owns_process:
+            options = parse_keywords(self.create_parser("", ""), options)
+        self.verbosity = options["verbosity"]
         with (
-            _escape_unencodable(options.get("stdout") or sys.stdout),
-            _escape_unencodable(options.get("stderr")),
+            streams.escaping_unencodable(options.get("stdout") or sys.stdout),
+            streams.escaping_unencodable(options.get("stderr")),
         ):
-            return super().execute(*args, **options)
+            return self.execute_parsed(*args, **options)
+
+    def execute_parsed(self, *args: Any, **options: Any) -> str | None:
+        """Run the system checks, and then ``handle``."""
+        return super().execute(*args, **options)
+
+    def inform(self, text: str) -> None:
+        """Print what needs nobody's attention. ``--verbosity 0`` leaves it out, as cron would mail it."""
+        if self.verbosity:
+            self.stdout.write(text)
 
     @property
     def prints_utf8(self) -> bool:
@@ -43,29 +63,45 @@ class EscapingCommand(BaseCommand):
         return codecs.lookup(getattr(self.stdout, "encoding", None) or "utf-8").name == "utf-8"
 
 
-@contextmanager
-def _escape_unencodable(stream: object) -> Iterator[None]:
-    before = getattr(stream, "errors", None)
-    _set_encoding_errors(stream, _ESCAPE_ERROR_HANDLER)
-    try:
-        yield
-    finally:
-        _set_encoding_errors(stream, before)
-
-
-def _set_encoding_errors(stream: object, errors: str | None) -> None:
-    if isinstance(stream, io.TextIOWrapper) and stream.errors != errors:
-        with suppress(OSError, ValueError):  # the stream is closed, or has been read from
-            stream.reconfigure(errors=errors)
-
-
-class ExitCodeCommand(EscapingCommand):
+class ExitCodeCommand(BackWaveCommand):
     """A command that reports its findings through its exit code.
 
     It skips the system checks, because a failed check exits with 1, which would look like a finding.
     """
 
-    def execute(self, *args: Any, **options: Any) -> str | None:
+    def execute_parsed(self, *args: Any, **options: Any) -> str | None:
         """Execute the command without the system checks."""
-        options["skip_checks"] = True
-        return super().execute(*args, **options)
+        return super().execute_parsed(*args, **options | {"skip_checks": True})
+
+
+class ConfirmingCommand(BackWaveCommand):
+    """A command that asks before a change, unless it gets ``--noinput``."""
+
+    # Django's own commands store the flag as ``interactive``, which makes ``no_input=False`` mean "don't
+    # ask". Here that name is only a further keyword.
+    stealth_options = ("interactive",)
+    asks = True
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Declare ``--noinput``."""
+        parser.add_argument("--noinput", "--no-input", action="store_true", help="Change without asking.")
+
+    def execute_parsed(self, *args: Any, **options: Any) -> str | None:
+        """Note whether to ask, and execute the command."""
+        self.asks = bool(options.get("interactive", True)) and not options["noinput"]
+        return super().execute_parsed(*args, **options)
+
+    def confirm(self, question: str, *, answer: str) -> None:
+        """Raise CommandError unless the user types ``answer``, or is not to be asked."""
+        if not self.asks:
+            return
+        # Write to standard error, so that the question is seen while the output goes into a pipe.
+        self.stdout.flush()
+        self.stderr.write(question, style_func=str, ending="")
+        self.stderr.flush()
+        try:
+            typed = input()
+        except EOFError:
+            raise CommandError("Nothing was changed. To go on without an answer, add --noinput.") from None
+        if typed.strip().lower() != answer:
+            raise CommandError("Nothing was changed.")

@@ -12,7 +12,7 @@ from django.db import DatabaseError, InterfaceError
 from django_backwave import conf, shards
 from django_backwave.base import tenant_apps
 from django_backwave.core.text.user_input import clean_input
-from django_backwave.management.base import EscapingCommand
+from django_backwave.management.base import BackWaveCommand
 from django_backwave.management.public_schema import in_schema_of_jobs
 from django_backwave.store.database.errors import one_line_message
 
@@ -28,7 +28,7 @@ def add_shard_option(parser: CommandParser, help_prefix: str) -> None:
     )
 
 
-def resolve_shard_aliases(values: Sequence[str] | str | None, *, returncode: int = 1) -> list[str]:
+def resolve_shard_aliases(values: Sequence[str] | None, *, returncode: int = 1) -> list[str]:
     """Return the aliases that ``--shard`` names. ``all`` includes the default jobs' database too."""
     if not values:
         return []
@@ -39,7 +39,7 @@ def resolve_shard_aliases(values: Sequence[str] | str | None, *, returncode: int
     if not known:
         raise CommandError('--shard needs BACKWAVE["SHARDS"], which is empty.', returncode=returncode)
     found: list[str] = []
-    for text in [values] if isinstance(values, str) else values:
+    for text in values:
         for alias in [text] if text in known else map(clean_input, text.split(",")):
             if alias not in (*known, "all"):
                 remedy = f"There are: {', '.join(known)}, and all."
@@ -59,7 +59,7 @@ def databases_for_checks() -> list[str] | None:
     return None
 
 
-class ShardOutageTolerantCommand(EscapingCommand):
+class ShardOutageTolerantCommand(BackWaveCommand):
     """A command that starts even if a shard is unreachable."""
 
     def check(self, *args: Any, **kwargs: Any) -> None:
@@ -73,6 +73,7 @@ class ShardedCommand(ShardOutageTolerantCommand):
 
     #: The exit code if a database can't be used.
     database_error_exit_code = 1
+    _current_shard: str | None = None
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options that name databases."""
@@ -95,6 +96,11 @@ class ShardedCommand(ShardOutageTolerantCommand):
         if code:
             raise SystemExit(code)
 
+    def report(self, text: str) -> None:
+        """Print a line at any verbosity. At 0 it names its shard, because no heading does."""
+        is_without_heading = self._current_shard and not self.verbosity
+        self.stdout.write(f"{self._current_shard}: {text}" if is_without_heading else text)
+
     def _run_on_each_database(self, options: dict[str, Any]) -> tuple[int, dict[str, Any]]:
         if aliases := resolve_shard_aliases(options["shards"], returncode=self.database_error_exit_code):
             if options["database"]:
@@ -107,8 +113,9 @@ class ShardedCommand(ShardOutageTolerantCommand):
         return self.run(**options)
 
     def _run_on_shard(self, alias: str, options: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        self._current_shard = alias
         if not options.get("json"):
-            self.stdout.write(self.style.MIGRATE_HEADING(f"== {alias}"))
+            self.inform(self.style.MIGRATE_HEADING(f"== {alias}"))
         try:
             with shards.in_database(alias):
                 return self.run(**options | {"database": alias})

@@ -8,7 +8,7 @@ This module needs the models, so ``operations`` imports it only inside functions
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
 from itertools import batched
@@ -52,6 +52,10 @@ class Selection:
         if lane and is_for_pending:
             only = partial(conditions.filter_ids_by_lane, lane, using=using)
         return cls(verb=verb, where=where, states=conditions.parse_states(state), using=using, only=only)
+
+    def narrowed_to(self, condition: Q) -> "Selection":
+        """Return the selection of those jobs that also meet a further condition."""
+        return replace(self, where=self.where & condition)
 
     def change_next_batch(self, cursor: UUID | None, **options: Any) -> "ChangedBatch":
         """Change the batch that starts at ``cursor``, without a count. ``options`` are as for ``change``."""

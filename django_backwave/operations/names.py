@@ -1,12 +1,23 @@
 """Lists the known queues and job names, which are used to detect typos in an operator's input."""
 
+from contextlib import suppress
+
+from django.db import OperationalError
+
+from django_backwave import conf
 from django_backwave.client import discovery, registry
 from django_backwave.compat import task_backends
 from django_backwave.core import bridge
-from django_backwave.core.text.user_input import TypedName, without_comma_lists
+from django_backwave.core.text.user_input import (
+    TypedName,
+    clean_input,
+    look_up_exact_name,
+    without_comma_lists,
+)
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
+from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.reads import lookups
 
 logger = get_logger("names")
@@ -47,6 +58,35 @@ def known_targets(kind: str, using: str) -> set[str]:
     return known_queues(using) if kind == "queue" else known_names(using)
 
 
+def look_up_target(kind: str, typed: str, using: str) -> TypedName:
+    """Look up a queue or job name that an operator typed: as it is, and then without quotes and spaces.
+
+    A name is also known if only stored jobs have it, in any shard, as after its handler was removed.
+    """
+    known, cleaned = known_targets(kind, using), clean_input(typed) or typed
+    for text in dict.fromkeys([typed, cleaned]):
+        if text in known or _is_stored(kind, text, using):
+            return TypedName(text, known=True)
+    return look_up_exact_name(cleaned, known)
+
+
+def _is_stored(kind: str, text: str, using: str) -> bool:
+    jobs = Job.objects.filter(**{"queue" if kind == "queue" else "name": text})
+    if jobs.using(using).exists():
+        return True
+    for alias in conf.all_job_databases() if conf.shards() else ():
+        with suppress(OperationalError), fail_if_unresponsive(alias):  # one shard's outage stops no other
+            if alias != using and jobs.using(alias).exists():
+                return True
+    return False
+
+
+def describe_unknown_job_name(name: TypedName) -> tuple[str, str]:
+    """Return the clause that says that nothing has this job name, and a sentence of advice."""
+    advice = f"Did you mean {name.nearest!r}?" if name.nearest else "Check the spelling."
+    return f"no handler, live worker or job has the name {name.text!r}", advice
+
+
 def check_pause_target(kind: str, target: TypedName, using: str) -> None:
     """Raise InvalidJob if a pause would stop nothing, although it seems to.
 
@@ -55,15 +95,11 @@ def check_pause_target(kind: str, target: TypedName, using: str) -> None:
     if target.text == "*":
         what = "queue" if kind == "queue" else "job name"
         raise InvalidJob(f"Nothing was paused, because '*' is not a pattern. Pause each {what} by itself.")
-    if (
-        kind != "queue"
-        and not target.known
-        and not Job.objects.using(using).filter(name=target.text).exists()
-    ):
-        advice = f"Did you mean {target.nearest!r}?" if target.nearest else "Check the spelling."
+    if kind != "queue" and not target.known and not _is_stored(kind, target.text, using):
+        problem, advice = describe_unknown_job_name(target)
         raise InvalidJob(
-            f"Nothing was paused, because no handler, live worker or job has the name {target.text!r}. "
-            f"{advice} Pause a new job name after its code is deployed."
+            f"Nothing was paused, because {problem}. {advice} "
+            "Pause a new job name after its code is deployed."
         )
 
 

@@ -132,7 +132,7 @@ def test_a_timeout_pauses_the_loop_until_the_next_run_but_max_time_does_not(
     statements = Job.objects.get()
 
     process = Process(
-        [sys.executable, "-m", "tests.worker.processes.deadline_by_file", *cron_commands()[0]],
+        [sys.executable, "-m", "tests.worker.processes.deadline_by_file", *cron_commands()[0], "-v1"],
         child_environment(**environment, BACKWAVE_TEST_DEADLINE_FILE=str(tmp_path / "deadline")),
     )
     try:

@@ -10,7 +10,7 @@ from django.core.management import call_command, get_commands, load_command_clas
 
 from django_backwave import job
 from django_backwave.client import registry
-from django_backwave.management.base import EscapingCommand
+from django_backwave.management.base import BackWaveCommand
 
 pytestmark = pytest.mark.not_on("postgres", "mysql")
 
@@ -21,7 +21,7 @@ OURS = sorted(name for name, app in get_commands().items() if app == "django_bac
 def handler(): ...
 
 
-class PrintNameCommand(EscapingCommand):
+class PrintNameCommand(BackWaveCommand):
     help = NAME
     requires_system_checks = ()
 
@@ -43,8 +43,8 @@ def job_with_non_ascii_name(monkeypatch):
 
 
 @pytest.mark.parametrize("name", OURS)
-def test_every_command_subclasses_escaping_command(name):
-    assert isinstance(load_command_class("django_backwave", name), EscapingCommand)
+def test_every_command_subclasses_the_base_command(name):
+    assert isinstance(load_command_class("django_backwave", name), BackWaveCommand)
 
 
 @pytest.mark.parametrize(

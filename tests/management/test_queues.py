@@ -29,6 +29,7 @@ def command_output(*arguments):
     return out.getvalue()
 
 
+@pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("typed", ["", "x" * 101])
 @pytest.mark.parametrize("line", ["worker --queue", "worker --exclude-queue", "prune --queue"])
 def test_empty_or_overlong_queue_name_is_rejected(line, typed, monkeypatch):

@@ -1,8 +1,10 @@
 """Parses names, numbers and job ids as people type and paste them."""
 
+import ast
 import re
 import unicodedata
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from difflib import get_close_matches
 from typing import NamedTuple
 from uuid import UUID
@@ -54,6 +56,20 @@ def clean_input(typed: str) -> str:
     """Remove invisible characters, and the spaces and quotes around a string."""
     text = "".join(each for each in typed if each in _JOINERS or unicodedata.category(each) != "Cf")
     return text.strip(_QUOTES + _JOINERS + "".join(filter(str.isspace, set(text))))
+
+
+def unquote_printed_name(text: str) -> str:
+    """Undo the quoting with which a name is printed if it has outer spaces or control characters."""
+    if text.startswith(("'", '"')):
+        with suppress(SyntaxError, ValueError, TypeError):
+            name = ast.literal_eval(text)
+            if (
+                isinstance(name, str)
+                and repr(name) == text
+                and (name != name.strip() or not name.isprintable())
+            ):
+                return name
+    return text
 
 
 def nearest_name(text: str, known: Collection[str]) -> str | None:

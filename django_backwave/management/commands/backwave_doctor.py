@@ -113,7 +113,7 @@ class Command(ExitCodeCommand, ShardedCommand):
             is_remark = result.severity is Severity.NOTE or bool(result.remedy)
             if result.severity in styles or verbosity > (0 if is_remark else 1):
                 line = f"{result.severity}: {result.check}: {result.text} {result.remedy}".strip()
-                self.stdout.write(styles.get(result.severity, str)(line))
+                self.report(styles.get(result.severity, str)(line))
         if verbosity == 1:
             self.stdout.write(_summary_line(results))
 

@@ -11,9 +11,10 @@ from django.core.serializers.json import DjangoJSONEncoder
 from django_backwave import conf
 from django_backwave.base import tenants
 from django_backwave.client import placement
-from django_backwave.management.base import ExitCodeCommand
+from django_backwave.management.base import ConfirmingCommand, ExitCodeCommand
 from django_backwave.management.database_check import require_usable_database
 from django_backwave.management.jobs import changing, reading
+from django_backwave.management.jobs.filters import resolve_filters
 from django_backwave.management.jobs.options import (
     DEFAULT_LIMIT,
     add_options,
@@ -23,13 +24,14 @@ from django_backwave.management.jobs.options import (
 )
 from django_backwave.management.jobs.report import Report
 from django_backwave.management.public_schema import in_schema_of_jobs
-from django_backwave.operations.names import known_queues
+from django_backwave.operations.counted import Selection
+from django_backwave.operations.names import look_up_target
 
 #: The exit code for wrong options or an unusable database. 1 means that something was not changed.
 ERROR_EXIT_CODE = 2
 
 
-class Command(ExitCodeCommand):
+class Command(ExitCodeCommand, ConfirmingCommand):
     """A command line for ``operations``."""
 
     help = (
@@ -39,6 +41,7 @@ class Command(ExitCodeCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options."""
+        super().add_arguments(parser)
         add_options(parser)
 
     def handle(self, **options: Any) -> None:
@@ -49,7 +52,10 @@ class Command(ExitCodeCommand):
         except ValueError as error:
             raise CommandError(str(error), returncode=ERROR_EXIT_CODE) from None
         as_json = partial(json.dumps, cls=DjangoJSONEncoder, indent=2)
-        self.stdout.write(as_json(report.data) if options["json"] else report.text)
+        if options["json"]:
+            self.stdout.write(as_json(report.data))
+        elif self.verbosity or not report.is_complete or options["action"] in ("list", "show"):
+            self.stdout.write(report.text)
         if not report.is_complete:
             raise SystemExit(1)
 
@@ -67,31 +73,23 @@ class Command(ExitCodeCommand):
         using = _usable_database(alias, notify=None if job_ids or is_for_one_tenant else self.stderr)
         if job_ids:
             return _act_on_named(action, job_ids, options, using=using)
-        if "," in (queue := filters.get("queue", "")) and queue not in known_queues(using):
+        if "," in (queue := filters.get("queue", "")) and not look_up_target("queue", queue, using).known:
             raise ValueError(f"--queue takes one queue, got {queue!r}. Run the command for each queue.")
-        if action == "list":
-            return reading.list_matching(filters, limit=options["limit"] or DEFAULT_LIMIT, using=using)
         how = _change_arguments(options)
         if action in ("pause", "resume"):
             return changing.pause_or_resume(action, filters, using=using, **how)
-        confirm = partial(self._confirm, ask=options["interactive"])
-        return changing.change_matching(
-            action.replace("-", "_"), filters, confirm=confirm, using=using, **how
-        )
+        filters, phases = resolve_filters(filters, using=using)
+        if action == "list":
+            return reading.list_matching(
+                filters, phases, limit=options["limit"] or DEFAULT_LIMIT, using=using
+            )
+        selection = Selection.from_filters(action.replace("-", "_"), using=using, **filters)
+        return changing.change_matching(selection.narrowed_to(phases), confirm=self._describe_and_ask, **how)
 
-    def _confirm(self, description: str, *, ask: bool) -> None:
-        # Write to standard error, so that the question is seen while the JSON goes into a pipe.
-        self.stderr.write(description, style_func=str)
-        if not ask:
-            return
-        self.stderr.write("Type 'yes' to continue: ", style_func=str, ending="")
-        self.stderr.flush()
-        try:
-            answer = input()
-        except EOFError:
-            raise CommandError("Nothing was changed. To go on without an answer, add --noinput.") from None
-        if answer.strip().lower() != "yes":
-            raise CommandError("Nothing was changed.")
+    def _describe_and_ask(self, description: str) -> None:
+        if self.asks or self.verbosity:
+            self.stderr.write(description, style_func=str)  # stdout may carry JSON
+        self.confirm("Type 'yes' to continue: ", answer="yes")
 
 
 def _usable_database(alias: str | None, *, notify: OutputWrapper | None) -> str:
@@ -116,7 +114,7 @@ def _act_on_named(action: Any, job_ids: list[UUID], options: dict[str, Any], *, 
 
 def _change_arguments(options: dict[str, Any]) -> dict[str, Any]:
     """Return the keyword arguments for the action's function in ``operations``."""
-    arguments = {name: options[name] for name in ("note", "done") if options[name] is not None}
+    arguments = {name: options[name] for name in ("note", "done") if options[name]}
     if options["keep_failures"]:
         arguments["reset_failures"] = False
     return arguments | {"actor": options["actor"] or default_actor()}

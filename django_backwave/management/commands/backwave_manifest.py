@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import CommandError, CommandParser
 
 from django_backwave.client.discovery import discover
-from django_backwave.management.base import EscapingCommand
+from django_backwave.management.base import BackWaveCommand
 from django_backwave.management.manifest import jobs
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _WRITE_COMMAND = "manage.py backwave_manifest --write"
 
 
-class Command(EscapingCommand):
+class Command(BackWaveCommand):
     """Prints the manifest of this code, writes it to a file, or compares it with one. Needs no database."""
 
     help = (
@@ -56,13 +56,13 @@ class Command(EscapingCommand):
             file.write_text(jobs.dumps(current), encoding="utf-8", newline="\n")
         except OSError as error:
             raise CommandError(f"{file} cannot be written: {error.strerror}.") from error
-        self.stdout.write(f"Wrote {file}: {_format_job_count(current)}.")
+        self.inform(f"Wrote {file}: {_format_job_count(current)}.")
 
     def _check(self, current: Manifest, file: Path) -> None:
         committed = _read_manifest(file)
         current = jobs.with_unknown_types_from(committed, current)
         if jobs.is_up_to_date(committed, current):
-            self.stdout.write(f"{file} is up to date: {_format_job_count(current)}.")
+            self.inform(f"{file} is up to date: {_format_job_count(current)}.")
             return
         breaking_changes = jobs.find_breaking_changes(committed, current)
         for line in breaking_changes:

@@ -17,7 +17,7 @@ from django_backwave.features.schedules.reads import MAX_LISTED_SCHEDULES
 from django_backwave.management.arguments import int_parser, seconds_parser
 from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import other_databases, require_usable_database
-from django_backwave.management.formatting import format_table
+from django_backwave.management.formatting import format_table, format_time
 from django_backwave.management.sharding import ShardedCommand
 from django_backwave.management.status import collect_status
 from django_backwave.models.readable import skipping_unreadable
@@ -124,17 +124,32 @@ class Command(ExitCodeCommand, ShardedCommand):
         if options["shards"]:  # name the shard in each problem, because its heading goes only to stdout
             problems = [f"{metrics.using}: {text}" for text in problems]
         if not options["json"]:
-            self._print_shard_notice(options["database"])
-            self._print_status(found, warnings, problems)
-            for text in filter(None, (source.read(hint) for source, hint in why_hints)):
-                self.stdout.write(text)
+            hints = (source.read(hint) for source, hint in why_hints)
+            self._print_status(found, warnings, problems, hints, is_one_database=bool(options["database"]))
         return int(bool(problems)), found | {"warnings": warnings, "problems": problems}
 
-    def _print_shard_notice(self, database_option: str | None) -> None:
-        if conf.shards() and not database_option:
-            self.stdout.write(f"The tables are of {conf.jobs_database()!r}; --shard all shows every shard.")
+    def _print_status(
+        self,
+        status: dict[str, Any],
+        warnings: list[str],
+        problems: list[str],
+        hints: Iterator[str | None],
+        *,
+        is_one_database: bool,
+    ) -> None:
+        if conf.shards() and not is_one_database:
+            self.inform(f"The tables are of {conf.jobs_database()!r}; --shard all shows every shard.")
+        if self.verbosity:
+            self._print_tables(status)
+        for text in warnings:
+            self.report(self.style.WARNING(text))
+        for problem in problems:
+            self.stderr.write(self.style.ERROR(problem))
+        if self.verbosity or warnings or problems:
+            for text in filter(None, hints):
+                self.stdout.write(text)
 
-    def _print_status(self, status: dict[str, Any], warnings: list[str], problems: list[str]) -> None:
+    def _print_tables(self, status: dict[str, Any]) -> None:
         rows = [[_format_cell(queue, column) for column in _COLUMNS] for queue in status["queues"]]
         empty = "No jobs." if status["dead_counted"] else "No unfinished jobs."
         self.stdout.write(format_table([column.replace("_", " ") for column in _COLUMNS], rows, empty))
@@ -163,10 +178,6 @@ class Command(ExitCodeCommand, ShardedCommand):
         )
         for part in filter(None, parts):
             self.stdout.write(f"\n{part}")
-        for text in warnings:
-            self.stdout.write(self.style.WARNING(text))
-        for problem in problems:
-            self.stderr.write(self.style.ERROR(problem))
 
 
 def _row_limits_from_options(options: dict[str, Any]) -> ReadBounds:
@@ -265,12 +276,12 @@ def _format_schedule_table(schedules: list[dict[str, Any]]) -> str:
             quote_if_unprintable(each["name"]),
             each["source"] + (", overridden" if each["overridden"] else ""),
             quote_if_unprintable(each["rule"]),
-            *(f"{at:%Y-%m-%d %H:%M:%S}" if at else "-" for at in (each["last_at"], each["next_at"])),
+            *(format_time(at) if at else "-" for at in (each["last_at"], each["next_at"])),
             each["condition"],
         ]
         for each in schedules
     ]
-    table = format_table(["schedule", "source", "rule", "last (UTC)", "next (UTC)", "condition"], rows, "")
+    table = format_table(["schedule", "source", "rule", "last", "next", "condition"], rows, "")
     if sum(each["source"] == "stored" for each in schedules) >= MAX_LISTED_SCHEDULES:
         table += (
             "\nThese are the stored schedules that are in trouble or come due first. The admin lists all."
@@ -281,19 +292,17 @@ def _format_schedule_table(schedules: list[dict[str, Any]]) -> str:
 def _format_lane_table(lanes: list[dict[str, Any]]) -> str:
     rows = [
         [
-            quote_if_unprintable(each["lane"].removesuffix("/")),
+            quote_if_unprintable(each["lane"]),
             quote_if_unprintable(each["queue"]),
             str(each["waiting"]),
             quote_if_unprintable(each["limit"] or "-"),
             "-" if each["at_once"] is None else f"{each['running']} of {each['at_once']}",
             f"{each['starts']} in {format_duration(each['per'])}" if each["starts"] else "-",
-            f"{each['closed_until']:%Y-%m-%d %H:%M:%S}" if each["closed_until"] else "-",
+            format_time(each["closed_until"]) if each["closed_until"] else "-",
         ]
         for each in lanes
     ]
-    return format_table(
-        ["lane", "queue", "waiting", "limit", "running", "rate", "closed until (UTC)"], rows, ""
-    )
+    return format_table(["lane", "queue", "waiting", "limit", "running", "rate", "closed until"], rows, "")
 
 
 def _format_served_queues(worker: dict[str, Any]) -> str:

@@ -10,6 +10,7 @@ from django.db import DatabaseError
 from django.utils.connection import ConnectionDoesNotExist
 
 from django_backwave import schedules
+from django_backwave.core.text.user_input import unquote_printed_name
 from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import require_usable_database
 from django_backwave.management.formatting import format_reasons
@@ -28,7 +29,12 @@ class Command(ExitCodeCommand):
         """Declare the options."""
         add = parser.add_argument
         add("id", nargs="?", metavar="ID", help="The job's id, or a log line that contains it.")
-        add("--schedule", metavar="NAME", help="Ask about a schedule instead of a job.")
+        add(
+            "--schedule",
+            type=unquote_printed_name,
+            metavar="NAME",
+            help="Ask about a schedule instead of a job.",
+        )
         add("--json", action="store_true", help="Print one JSON object.")
         add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
 
@@ -47,7 +53,8 @@ class Command(ExitCodeCommand):
             with in_schema_of_jobs([using], notify=None):
                 require_usable_database(using)
             raise
-        self.stdout.write(_format_as_json(answer) if options["json"] else _format_as_text(answer))
+        if self.verbosity or answer.act or options["json"]:
+            self.stdout.write(_format_as_json(answer) if options["json"] else _format_as_text(answer))
         if answer.act:
             raise SystemExit(1)
 

@@ -1,15 +1,16 @@
 """The actions that change jobs, and ``pause`` and ``resume``."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any
 from uuid import UUID
 
 from django_backwave import operations
 from django_backwave.client import placement
+from django_backwave.management.formatting import format_time
 from django_backwave.management.jobs.report import Report
-from django_backwave.monitoring.reads import cascades
+from django_backwave.monitoring.reads import cascades, ready_phases
 from django_backwave.operations import counted
 from django_backwave.why_messages import quote_if_unprintable
 
@@ -40,6 +41,17 @@ _PARTICIPLES = {
     "run_now": "made due now",
 }
 
+#: By the phase of a ready job. None stands for the state "waiting".
+_EFFECT_OF_RUN_NOW = {
+    "due": "will still wait for a worker.",
+    "retrying": "will be tried again now.",
+    "scheduled": "will start early.",
+    "sleeping": "the sleep ends early, and the steps after it run now.",
+    "awaiting-event": "will go on waiting for the event.",
+    "snoozed": "will start early.",
+    None: "will no longer wait for any parents or parts.",
+}
+
 
 def change_named(verb: counted.Verb, job_ids: list[UUID], *, using: str | None, **how: Any) -> Report:
     """Change the jobs with these ids, and report each one's result."""
@@ -67,17 +79,15 @@ def _count_cancelled_descendants(
     return cascades.DescendantCount(sum(each.number for each in counts), all(each.exact for each in counts))
 
 
-def change_matching(
-    verb: counted.Verb, filters: dict[str, Any], *, confirm: Callable[[str], None], using: str, **how: Any
-) -> Report:
+def change_matching(selection: counted.Selection, *, confirm: Callable[[str], None], **how: Any) -> Report:
     """Count the jobs that match, pass a description of the change to ``confirm``, and change those jobs."""
-    found = counted.Selection.from_filters(verb, using=using, **filters).count()
+    found = selection.count()
     if found.job_ids:
         confirm(_describe_change(found, is_done=bool(how.get("done"))))
     data = _summarize(
         found.job_ids, {**found.left_out, **found.change(**how).results}, absent="no longer matching"
     )
-    lines = [] if found.job_ids else [f"No job that matches can be {_PARTICIPLES[verb]}."]
+    lines = [] if found.job_ids else [f"No job that matches can be {_PARTICIPLES[selection.verb]}."]
     lines += (f"{result}: {count:,}" for result, count in data["counts"].items())
     return Report("\n".join(lines), data)
 
@@ -93,13 +103,24 @@ def pause_or_resume(verb: str, target: dict[str, str], *, actor: str, using: str
 def _describe_change(found: counted.CountedJobs, *, is_done: bool) -> str:
     verb = found.selection.verb
     sentences = [f"{_count_jobs(len(found.job_ids))} will be {_PARTICIPLES[verb]}."]
+    if verb == "run_now":
+        return "\n".join([*sentences, *_describe_ended_waits(found)])
     if is_done:
         sentences.append("Their children will run, and get no output from them.")
-    elif verb == "run_now":
-        sentences.append("They will no longer wait for their parents.")
     elif (descendants := found.count_descendants()).number:
         sentences.append(_describe_descendants(descendants, "requeued" if verb == "requeue" else "cancelled"))
     return " ".join(sentences)
+
+
+def _describe_ended_waits(found: counted.CountedJobs) -> Iterator[str]:
+    """Yield a line for each kind of wait that "run now" would end, with the jobs' number and due times."""
+    due_times = ready_phases.due_times_by_phase(found.job_ids, using=found.selection.using)
+    for phase, effect in _EFFECT_OF_RUN_NOW.items():
+        if times := due_times.get(phase):
+            span = " to ".join(dict.fromkeys(map(format_time, (min(times), max(times)))))
+            yield f"  {len(times):,} {phase or 'waiting'}, due {span}: {effect}"
+    if "retrying" in due_times and due_times.keys() - {"retrying", "due"}:
+        yield "To hurry only the retries, use --state retrying."
 
 
 def _describe_descendants(count: cascades.DescendantCount, fate: str) -> str:

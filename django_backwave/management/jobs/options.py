@@ -3,19 +3,17 @@
 import argparse
 import getpass
 import socket
-from datetime import datetime
+from functools import partial
 from typing import Any
 from uuid import UUID
 
-from django.conf import settings
 from django.core.management.base import CommandParser
-from django.utils import timezone
 
-from django_backwave.client.notes import Tag
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.core.states import JobState
-from django_backwave.core.text.user_input import find_job_ids
-from django_backwave.management.arguments import int_parser
+from django_backwave.core.text.user_input import find_job_ids, unquote_printed_name
+from django_backwave.management.arguments import int_parser, parse_time
+from django_backwave.monitoring.reads.ready_phases import DETAILED_PHASES
 
 #: How many jobs ``list`` prints by default.
 DEFAULT_LIMIT = 50
@@ -48,12 +46,13 @@ class _StoreOnce(argparse.Action):
 
 def add_options(parser: CommandParser) -> None:
     """Declare the action and all options."""
+    # By default all ids must stand together, but xargs appends its own to those in the line.
+    parser.parse_args = parser.parse_intermixed_args  # type: ignore[method-assign]
     add = parser.add_argument
     add("action", choices=list(_OPTIONS_BY_ACTION), help="What to do.")
     add("ids", nargs="*", type=_parse_job_id, metavar="ID", help="A job's full id. Give ids or filters.")
     add("--json", action="store_true", help="Print one JSON object.")
     add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
-    add("--noinput", "--no-input", action="store_false", dest="interactive", help="Change without asking.")
     add("--actor", help="Who acts, for the audit log. Default: your user and host.")
     add("--limit", type=int_parser(1, 100_000), metavar="N", help=f"For list. Default: {DEFAULT_LIMIT}.")
     add("--keep-failures", action="store_true", default=None, help="For requeue: give no new attempts.")
@@ -61,18 +60,24 @@ def add_options(parser: CommandParser) -> None:
     add("--done", action="store_true", default=None, help="For discard: done by hand, so children run.")
 
     add = parser.add_argument_group("filters", "A job must match all of them.").add_argument
-    add("--queue", action=_StoreOnce, help="Jobs in this queue, or the queue to pause or resume.")
-    add("--name", action=_StoreOnce, help="Jobs with this job name, or the name to pause or resume.")
-    add("--state", action="extend", type=_parse_states, help="Jobs in these states, separated by commas.")
+    add_name = partial(add, action=_StoreOnce, type=unquote_printed_name)
+    add_name("--queue", help="Jobs in this queue, or the queue to pause or resume.")
+    add_name("--name", help="Jobs with this job name, or the name to pause or resume.")
+    add(
+        "--state",
+        action="extend",
+        type=_parse_states,
+        help="Jobs in these states or phases, such as retrying.",
+    )
     add(
         "--enqueued-before",
         action=_StoreOnce,
-        type=_parse_time,
+        type=parse_time,
         metavar="TIME",
-        help="Jobs enqueued before this ISO 8601 time. Without an offset, it is in TIME_ZONE.",
+        help="Jobs enqueued before this time, in ISO 8601 or as printed. Without a zone, it is in TIME_ZONE.",
     )
-    add("--tag", action=_StoreOnce, type=_parse_tag, help="Jobs with this tag: LABEL, or KEY=VALUE.")
-    add("--lane", action=_StoreOnce, help="Jobs in this lane, LIMIT/TENANT, or in any lane of LIMIT.")
+    add("--tag", action=_StoreOnce, metavar="TAG", help="Jobs with this tag: LABEL, or KEY=VALUE.")
+    add_name("--lane", help="Jobs in this lane, LIMIT/TENANT, or in any lane of LIMIT.")
     add("--sequence", action=_StoreOnce, help="Jobs in this sequence.")
     add("--error", action=_StoreOnce, metavar="CLASS", help="Jobs whose last attempt raised this class.")
 
@@ -87,7 +92,7 @@ def check_options(options: dict[str, Any]) -> None:
     action, ids, filters = options["action"], options["ids"], given_filters(options)
     accepted = _OPTIONS_BY_ACTION[action]
     for name in sorted(set[str]().union(*_OPTIONS_BY_ACTION.values()).difference(accepted)):
-        if options[name] not in (None, []):
+        if options[name] not in (None, False, []):
             raise ValueError(
                 f"{action} takes no {_label(name)}. It takes: {', '.join(map(_label, accepted))}."
             )
@@ -125,26 +130,12 @@ def _parse_job_id(text: str) -> UUID:
     return full.pop()
 
 
-def _parse_states(text: str) -> list[JobState]:
+def _parse_states(text: str) -> list[JobState | str]:
+    known = {state.label: state for state in JobState} | {phase: phase for phase in DETAILED_PHASES}
+    labels = (each.strip().lower().replace("_", "-").replace(" ", "-") for each in text.split(","))
     try:
-        return [JobState[each.strip().upper().replace("-", "_")] for each in text.split(",")]
+        return [known[label] for label in labels]
     except KeyError:
-        known = ", ".join(state.label for state in JobState)
-        raise argparse.ArgumentTypeError(f"must be one or more of {known}, got {text!r}.") from None
-
-
-def _parse_time(text: str) -> datetime:
-    try:
-        value = datetime.fromisoformat(text)
-    except ValueError:
         raise argparse.ArgumentTypeError(
-            f"must be a time such as 2027-01-31 or 2027-01-31T14:00+01:00, got {text!r}."
+            f"must be one or more of {', '.join(known)}, got {text!r}."
         ) from None
-    return timezone.make_aware(value) if settings.USE_TZ and timezone.is_naive(value) else value
-
-
-def _parse_tag(text: str) -> Tag:
-    key, equals, value = text.partition("=")
-    if not equals:
-        return text
-    return (key, value) if key else value  # "=a=b" is the label "a=b"

@@ -15,31 +15,27 @@ from django.db.models import Q
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import JobState
-from django_backwave.management.formatting import format_reasons, format_table
+from django_backwave.management.formatting import format_reasons, format_table, format_time
 from django_backwave.management.jobs.report import Report
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.ready_phases import detailed_phase_expression
 from django_backwave.monitoring.why import why
 from django_backwave.operations import conditions
 from django_backwave.store.common import job_tenants
+from django_backwave.store.database import clock
 from django_backwave.store.latches.queries import BATCH_SIZE
 from django_backwave.store.reads.failures import last_error_class_subquery
 from django_backwave.why_messages import quote_if_unprintable, without_names_from_arguments
 
 _TIMES = ("enqueued_at", "due_at", "started_at", "finished_at", "expires_at")
 _COLUMNS = ("id", "name", "queue", "state", "priority", "failures", "max_attempts", "worker", *_TIMES)
-_TABLE_COLUMNS = ("id", "name", "queue", "state", "failures", "error", "enqueued_at")
+_TABLE_COLUMNS = ("id", "name", "queue", "state", "failures", "error", "enqueued_at", "due_at", "phase")
 
 
-def list_matching(filters: dict[str, Any], *, limit: int, using: str) -> Report:
-    """List the newest jobs that match the filters."""
-    if filters:
-        unset: dict[str, Any] = dict.fromkeys(("queue", "name", "state", "enqueued_before", "tag", "lane"))
-        where = conditions.build_job_filter(**unset | filters)
-    else:
-        where = job_tenants.belongs_to_current()
-    jobs = _read_jobs(where, limit + 1, using)
-    if not jobs:
-        conditions.warn_of_misspelt_names(filters.get("queue"), filters.get("name"), using)
+def list_matching(filters: dict[str, Any], phases: Q, *, limit: int, using: str) -> Report:
+    """List the newest jobs that match the filters, and the condition for the phases."""
+    where = conditions.build_job_filter(**filters) if filters else job_tenants.belongs_to_current()
+    jobs = _read_jobs(where & phases, limit + 1, using)
     text, more = _format_jobs(jobs[:limit]), len(jobs) > limit
     if more:
         text += "\nMore jobs match. Add a filter, or raise --limit."
@@ -71,7 +67,8 @@ def show(job_id: UUID, *, using: str | None) -> Report:
 
 def _read_jobs(where: Q, limit: int, using: str) -> list[dict[str, Any]]:
     jobs = Job.objects.using(using).only(*_COLUMNS).readable().filter(where).order_by("-pk")
-    rows = jobs.values(*_COLUMNS, error=last_error_class_subquery())[:limit]
+    phase = detailed_phase_expression(clock.read(using))
+    rows = jobs.values(*_COLUMNS, phase=phase, error=last_error_class_subquery())[:limit]
     return [
         row
         | {name: row[name] and to_utc(row[name]) for name in _TIMES}
@@ -92,5 +89,5 @@ def _format_jobs(jobs: list[dict[str, Any]]) -> str:
 
 def _format_value(value: object) -> str:
     if isinstance(value, datetime):
-        return f"{value:%Y-%m-%d %H:%M:%S} UTC"
+        return format_time(value)
     return "-" if value is None else quote_if_unprintable(str(value))

@@ -7,22 +7,30 @@ ones, so only the later jobs that come due first are examined. Retries are usual
 from collections import Counter
 from collections.abc import Collection, Sequence
 from datetime import datetime
+from itertools import batched
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
 from django.db.models import Case, CharField, OuterRef, Q, QuerySet, Subquery, Value, When
 from django.db.models.functions import Coalesce
-from django.db.models.lookups import Exact, IsNull
+from django.db.models.lookups import Exact, In, IsNull
 
+from django_backwave.base.timestamps import to_utc
 from django_backwave.core.states import READY, AttemptOutcome, ReadyPhase
-from django_backwave.models import Attempt, Job
+from django_backwave.core.steps import StepKind
+from django_backwave.features.steps.store.marks import order_by_last_write
+from django_backwave.models import Attempt, Job, Mark
 from django_backwave.monitoring.reads import job_list
 from django_backwave.monitoring.reads.disable_jit import without_jit
 from django_backwave.store.common.pending_jobs import ready_jobs
 from django_backwave.store.database import clock
+from django_backwave.store.latches import queries
 from django_backwave.store.reads import lookups
 from django_backwave.store.reads.queues import BoundedCount
+
+#: The phases, with "scheduled" left to those jobs that have not suspended themselves.
+DETAILED_PHASES = (*(phase.value for phase in ReadyPhase), "sleeping", "awaiting-event", "snoozed")
 
 
 class _ReadyJobSample(NamedTuple):
@@ -45,16 +53,41 @@ def retry_condition(phase: ReadyPhase) -> Q:
 
 def _retrying_or_scheduled_case() -> Case:
     """Return the SQL expression for the phase of a ready job that is not due."""
-    last_attempt = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt"))
-    outcome = Coalesce(Subquery(last_attempt.values("outcome")), Value(""), output_field=CharField())
     retrying, scheduled = Value(ReadyPhase.RETRYING.value), Value(ReadyPhase.SCHEDULED.value)
     return Case(
         When(unroutable_since__isnull=False, then=retrying),
         When(failures=0, then=scheduled),  # most jobs match here, so their attempts needn't be read
         # A job with earlier failures is scheduled, and not retrying, if its last attempt snoozed or slept.
-        When(Exact(outcome, AttemptOutcome.SNOOZED.value), then=scheduled),
+        When(_has_snoozed_last(), then=scheduled),
         default=retrying,
     )
+
+
+def _has_snoozed_last() -> Exact:
+    last_attempt = Attempt.objects.filter(job_id=OuterRef("pk"), number=OuterRef("attempt"))
+    outcome = Coalesce(Subquery(last_attempt.values("outcome")), Value(""), output_field=CharField())
+    return Exact(outcome, AttemptOutcome.SNOOZED.value)
+
+
+def detailed_phase_expression(now: datetime) -> Case:
+    """Return the SQL expression for a job's entry of ``DETAILED_PHASES``, or NULL if it is not ready."""
+    open_steps = Mark.objects.filter(job_id=OuterRef("pk"), kind__isnull=False, done_at=None)
+    step_kind = Subquery(order_by_last_write(open_steps).reverse().values("kind")[:1])
+    return Case(
+        When(~Q(state=READY), then=None),
+        When(due_at__lte=now, then=Value(ReadyPhase.DUE.value)),
+        When(retry_condition(ReadyPhase.RETRYING), then=Value(ReadyPhase.RETRYING.value)),
+        When(Exact(step_kind, StepKind.SLEEP.value), then=Value("sleeping")),
+        When(Exact(step_kind, StepKind.RECEIVE.value), then=Value("awaiting-event")),
+        When(_has_snoozed_last(), then=Value("snoozed")),
+        default=Value(ReadyPhase.SCHEDULED.value),
+        output_field=CharField(),
+    )
+
+
+def in_detailed_phases(phases: Collection[str], now: datetime) -> Q:
+    """Return the condition that a job is in one of these ``DETAILED_PHASES``. No index supports it."""
+    return Q(In(detailed_phase_expression(now), list(phases)))
 
 
 def _phase_expression(now: datetime) -> Case:
@@ -76,6 +109,16 @@ def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = No
     found = Job.objects.using(using).filter(pk__in=ids).order_by()
     rows = found.values_list("pk", "state", _phase_expression(now or clock.read(using)))
     return {pk: ReadyPhase(phase) for pk, state, phase in rows if state == READY}
+
+
+def due_times_by_phase(ids: Collection[UUID], *, using: str) -> dict[str | None, list[datetime]]:
+    """Group these jobs' due times by their entry of ``DETAILED_PHASES``, or None if they are not ready."""
+    found: dict[str | None, list[datetime]] = {}
+    phase_expression = detailed_phase_expression(clock.read(using))
+    for batch in batched(ids, queries.BATCH_SIZE):
+        for phase, due_at in queries.jobs_by_id(batch, using).values_list(phase_expression, "due_at"):
+            found.setdefault(phase, []).append(to_utc(due_at))
+    return found
 
 
 def count_phases(limited_to: QuerySet[Job] | None, *, using: str) -> dict[ReadyPhase, BoundedCount]:

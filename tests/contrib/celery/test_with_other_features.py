@@ -293,3 +293,13 @@ def test_a_task_that_sends_its_own_duplicate_is_not_logged_as_a_mistake(define_t
 
     assert sent.result == "REVOKED"
     assert "kind=own_key" not in caplog.text
+
+
+def test_backwave_jobs_knows_the_name_of_a_task_without_jobs(define_task):
+    def do_nothing(): ...
+
+    define_task(do_nothing)
+
+    call_command("backwave_jobs", "cancel", "--name=extra", "--noinput", stdout=(out := StringIO()))
+
+    assert out.getvalue() == "No job that matches can be cancelled.\n"

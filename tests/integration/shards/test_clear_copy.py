@@ -74,7 +74,7 @@ def test_clear_copy_discards_all_pending_work_and_pauses_schedules(settings, mon
 @pytest.mark.parametrize("answer", ["yes", "", "copy"])
 def test_clear_copy_requires_typing_copy_to_confirm(monkeypatch, answer):
     job = report_shard.using(database="us").enqueue()
-    monkeypatch.setattr("builtins.input", lambda _: answer)
+    monkeypatch.setattr("builtins.input", lambda: answer)
 
     if answer == "copy":
         run_clear_copy()

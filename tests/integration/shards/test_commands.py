@@ -145,3 +145,22 @@ def test_the_jobs_command_finds_the_shard_of_an_id_and_needs_one_for_a_filter():
     assert result.id in call_and_capture("backwave_jobs", "list", result.id)[1]
     assert call_and_capture("backwave_jobs", "cancel", result.id)[:2] == (0, f"{result.id}: cancelled\n")
     assert f"requeue {result.id} --database us" in call_and_capture("backwave_jobs", "show", result.id)[1]
+
+
+def test_a_name_that_only_another_shards_jobs_have_is_known():
+    report_shard.using(database="asia").enqueue()
+    Job.objects.using("asia").update(name="gone")
+
+    assert call_and_capture("backwave_jobs", "cancel", "--name=gone", "--database=eu", "--noinput")[0] == 0
+
+
+@pytest.mark.parametrize("command", ["backwave_doctor", "backwave_prune", "backwave_status"])
+def test_verbosity_0_prints_no_headings(command):
+    assert call_and_capture(command, "--shard=eu,asia", "--verbosity=0")[1:] == ("", "")
+
+
+def test_a_finding_at_verbosity_0_names_its_shard():
+    report_shard.using(database="asia").enqueue()
+    Job.objects.using("asia").update(name="gone")
+
+    assert call_and_capture("backwave_doctor", "--shard=eu,asia", "--verbosity=0")[1].startswith("asia: ")

@@ -71,7 +71,7 @@ def test_schedule_reasons_disappear_as_each_cause_is_fixed(clock):
     run_jobs()
     assert (reason_codes(), condition_and_severity()) == (["schedule-next"], ("on time", "ok"))
     assert (
-        "0 * * * * UTC  2026-03-01 13:00:00  2026-03-01 14:00:00  on time"
+        "0 * * * * UTC  2026-03-01 13:00:00 UTC  2026-03-01 14:00:00 UTC  on time"
         in call_backwave_command("status")[1]
     )
 
