@@ -89,6 +89,7 @@ def cron(tmp_path, environment):
     def run_line(command):
         process = run_command(*command, **environment)
         assert process.code == 0, process
+        assert not process.lines, process  # cron would mail them
         return read_journal(tmp_path / "mails")
 
     return [partial(run_line, command) for command in cron_commands()]

@@ -9,6 +9,7 @@ import pytest
 from django.core.management import call_command
 from django.core.management.color import no_style
 
+from django_backwave import JobState
 from django_backwave.client.stop_switch import StopSwitch
 from django_backwave.compat import tasks_logger
 from django_backwave.core.protocol import SettleVerdict
@@ -19,7 +20,7 @@ from django_backwave.worker.reporting.reporter import Reporter
 from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.core.driver_harness import make_claimed
-from tests.support.processes import read_journal
+from tests.support.processes import read_journal, run_command
 from tests.worker.reporting.support import drain_with_reports, enqueue_doomed_jobs, enqueue_task
 from tests.worker.support import enqueue
 
@@ -81,6 +82,28 @@ def test_logger_that_the_project_has_silenced_prints_no_info(tmp_path):
     assert not process.lines_with("ana@example.com")
     assert process.lines_with("the address is unknown")  # Python prints that in any process
     assert process.lines_with("the order is packed")
+
+
+@real_worker
+@pytest.mark.process
+@pytest.mark.only_on("sqlite")
+@pytest.mark.parametrize("logging_name", ["default", "root"])
+def test_quiet_worker_prints_nothing_about_a_healthy_job(tmp_path, logging_name):
+    # With a root handler, the project has asked for its own INFO lines.
+    level = logging.INFO if logging_name == "default" else logging.DEBUG
+    job = enqueue_task("log_line", "tests.shop", level, "the order is packed")
+    environment = {"BACKWAVE_TEST_FOLDER": str(tmp_path), "BACKWAVE_TEST_LOGGING": logging_name}
+
+    process = run_command(
+        "backwave_worker",
+        "--drain",
+        "-v0",
+        DJANGO_SETTINGS_MODULE="tests.worker.reporting.settings",
+        **environment,
+    )
+
+    job.refresh_from_db()
+    assert (job.state, process.code, process.lines) == (JobState.SUCCEEDED, 0, [])
 
 
 def test_celerys_handler_skips_a_line_that_the_projects_console_prints(root_handler_at_info, capsys):
