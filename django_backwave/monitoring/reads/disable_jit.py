@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from django.db import connections, transaction
 
 from django_backwave.store.database.locking import is_postgres
+from django_backwave.store.database.transactions import atomic_write
 
 
 @contextmanager
@@ -18,7 +19,7 @@ def without_jit(using: str) -> Iterator[None]:
     if not is_postgres(using):
         yield
         return
-    with transaction.atomic(using=using):
+    with atomic_write(using):  # for its level: at SERIALIZABLE, even a read can conflict
         with connections[using].cursor() as cursor:
             cursor.execute("SET LOCAL jit = off")  # LOCAL, as a pooler may share the session with others
         yield

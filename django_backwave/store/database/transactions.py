@@ -21,6 +21,7 @@ from django_backwave.exceptions import EnqueueOutcomeUnknown
 from django_backwave.store.database.errors import is_database_error, may_have_been_applied
 from django_backwave.store.database.on_commit import on_commit_first
 from django_backwave.store.database.open_transactions import (
+    begin_read_committed,
     caller_has_transaction,
     needs_commit,
 )
@@ -73,17 +74,27 @@ def closing_lost_connection(using: str) -> Iterator[None]:
 class atomic_write(transaction.Atomic):  # noqa: N801 - lower case, because it is used like Django's atomic()
     """Django's ``atomic`` for a block that writes. On SQLite it takes the write lock first.
 
+    Unless the caller has a transaction or passes ``keeps_level``, the block is READ COMMITTED. At a stricter
+    level of the project's, it would fail whenever a worker has just changed one of its rows.
+
     An error from the transaction's COMMIT or ROLLBACK gets a ``disposition`` attribute, which says whether
     the writes may have been committed anyway.
     """
 
-    def __init__(self, using: str | None, savepoint: bool = True, durable: bool = False) -> None:
+    def __init__(
+        self, using: str | None, savepoint: bool = True, durable: bool = False, *, keeps_level: bool = False
+    ) -> None:
         super().__init__(using, savepoint, durable)
+        self._keeps_level = keeps_level
 
     def __enter__(self) -> None:
+        using = self.using or DEFAULT_DB_ALIAS
+        sets_level = not (self._keeps_level or needs_commit(connections[using]))
         super().__enter__()
         try:
-            take_sqlite_write_lock(self.using or DEFAULT_DB_ALIAS)
+            if sets_level:
+                begin_read_committed(connections[using])
+            take_sqlite_write_lock(using)
         except BaseException as error:
             self.__exit__(type(error), error, error.__traceback__)
             raise
