@@ -162,7 +162,8 @@ def revoke(task_id: Any, *, terminate: bool = False, signal: object = None, **_:
 def _revoke_in_shard(task_ids: Sequence[Any], *, terminate: bool) -> list[Any]:
     """Cancel the tasks that have a job in the current database, and return the ids of the other tasks."""
     take_sqlite_write_lock(jobs_database())
-    cancel = actions.cancel if terminate else revoking.revoke
+    # A cancel that is carried out after the commit would miss a retry that the task has enqueued by then.
+    cancel = actions.cancel_directly if terminate else revoking.revoke
     known = set(_jobs_of_tasks(task_ids).values_list("tags__value", flat=True))
     others = [each for each in task_ids if task_id_tag(each) not in known]
     by_job = _task_ids_by_job_id(others)

@@ -20,4 +20,4 @@ def revoke(job_ids: Sequence[UUID], *, actor: str, using: str) -> None:
         }
         celery_marks.upsert_marks(spared, celery_marks.REVOKED, using=using)
         ids = [id for id, state in states.items() if state in UNFINISHED and id not in spared]
-        actions.cancel(ids, actor=actor, using=using)
+        actions.cancel_directly(ids, actor=actor, using=using)
