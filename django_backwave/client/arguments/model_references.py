@@ -20,6 +20,7 @@ from django_backwave.base.reprs import short_repr
 from django_backwave.client.arguments.payload import to_base_type
 from django_backwave.client.arguments.scalars import codec_for_class
 from django_backwave.exceptions import RowGone
+from django_backwave.store.database import isolation
 from django_backwave.store.database.aliases import is_alias_or_replica_of
 
 
@@ -92,7 +93,8 @@ def fetch_instances(
     """
     found: dict[ModelReference, Model] = {}
     for model, alias, group in _group_by_model(references):
-        rows = model._base_manager.using(alias).in_bulk([each.deferred_instance().pk for each in group])
+        with isolation.reading_before_snapshot(alias):
+            rows = model._base_manager.using(alias).in_bulk([each.deferred_instance().pk for each in group])
         by_key = {_normalized_pk_of_instance(row): row for row in rows.values()}
         for each in group:
             try:
@@ -142,7 +144,9 @@ def _fetch_instance_or_raise(reference: ModelReference, alias: str) -> Model:
     The database may match a key that Python doesn't, as MySQL matches "abc" with "Abc".
     """
     model, pk, _ = reference
-    row: Model | None = model._base_manager.using(alias).filter(pk=reference.deferred_instance().pk).first()
+    rows = model._base_manager.using(alias).filter(pk=reference.deferred_instance().pk)
+    with isolation.reading_before_snapshot(alias):
+        row: Model | None = rows.first()
     if row is not None:
         return row
     text = f"{model._meta.label} with the primary key {short_repr(pk)} is not in the database {alias!r}."

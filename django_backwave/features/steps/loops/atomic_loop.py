@@ -7,6 +7,7 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.loop_position import RowKey
 from django_backwave.features.steps.loops.row_loop import RowLoop
 from django_backwave.features.steps.loops.single_rows import SingleRowReader
+from django_backwave.store.database import isolation
 
 #: How many keys are read in advance. A key bounds the query for its row, which could otherwise make the
 #: database sort all remaining rows to find the next one.
@@ -27,16 +28,18 @@ class AtomicLoop(RowLoop):
     def _run_row(self, step: StepRecord) -> StepRecord:
         after = self._position.after
         if not self._upcoming_keys:
-            page = self._source.read_page(step, after=after, size=UPCOMING_KEYS, keys_only=True)
+            with isolation.reading_before_snapshot(self._attempt.using):
+                page = self._source.read_page(step, after=after, size=UPCOMING_KEYS, keys_only=True)
             self._upcoming_keys.extend(page)
         if not self._upcoming_keys:
             return self._with_empty_page(step)
 
         upcoming = self._upcoming_keys[0]
-        if after and self._pager.has_automatic_keys:
-            row = self._reader.read_first_between(after, upcoming)  # a row may have entered the filter
-        else:
-            row = self._reader.read_by_key(upcoming)
+        with self._reading_rows():
+            if after and self._pager.has_automatic_keys:
+                row = self._reader.read_first_between(after, upcoming)  # a row may have entered the filter
+            else:
+                row = self._reader.read_by_key(upcoming)
         key = upcoming if row is None else self._pager.key_of(row)
         if key == upcoming or not self._pager.has_automatic_keys:
             self._upcoming_keys.popleft()

@@ -65,7 +65,8 @@ class ListLoop(RowLoop):
         return self._batch.record_in(step, after=after)
 
     def _run_batch(self, batch: _Batch, step: StepRecord) -> StepRecord:
-        rows = self._rows_read_ahead or self._pager.read_rows(batch.remaining)
+        with self._reading_rows():
+            rows = self._rows_read_ahead or self._pager.read_rows(batch.remaining)
         self._batch, self._rows_read_ahead = None, {}
         if 0 < len(rows) < len(batch.remaining):
             # Record the shorter list before the call. Otherwise a row that has left the filter could return
