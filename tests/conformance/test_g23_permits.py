@@ -117,8 +117,8 @@ def run_with_permit(claimed, during=lambda: None, *, worker=WORKER, lease_end=in
     """Run an atomic job that writes an entry, and what comes `during` it."""
 
     def grant():
-        permit_id, _ = grant_permit(claimed.key, worker=worker, using="default")
-        return Permit(permit_id, claimed.key, lease_end)
+        permit_id, granted_at = grant_permit(claimed.key, worker=worker, using="default")
+        return Permit(permit_id, claimed.key, granted_at, lease_end)
 
     def report():
         return make_report(claimed, Succeeded('"done"'), tags=(("shop", "7"),), progress='{"done": 3}')
@@ -222,11 +222,13 @@ class TestPermit:
 
     def test_a_permit_fits_only_its_own_job_and_attempt_and_only_once(self):
         claimed, stranger = claimed_job(now=None), claimed_job(now=None)
-        permit_id, _ = grant_permit(claimed.key, worker=WORKER, using="default")
+        permit_id, granted_at = grant_permit(claimed.key, worker=WORKER, using="default")
 
         def use(key):
             with handler_transaction("default"):
-                return permits.use_for_step(Permit(permit_id, key, in_an_hour), reset_to=3, using="default")
+                return permits.use_for_step(
+                    Permit(permit_id, key, granted_at, in_an_hour), reset_to=3, using="default"
+                )
 
         assert not use(stranger.key)
         assert not use(claimed._replace(attempt=2).key)
@@ -325,9 +327,11 @@ class TestPermit:
     def test_a_crash_after_a_steps_commit_keeps_the_reset_of_the_failures(self, other, ending):
         claimed = claimed_job(now=None, max_attempts=3)._replace(failures=2)
         Job.objects.update(failures=2)
-        permit_id, _ = grant_permit(claimed.key, worker=WORKER, using="default")
+        permit_id, granted_at = grant_permit(claimed.key, worker=WORKER, using="default")
         with handler_transaction("default"):
-            permits.use_for_step(Permit(permit_id, claimed.key, in_an_hour), reset_to=3, using="default")
+            permits.use_for_step(
+                Permit(permit_id, claimed.key, granted_at, in_an_hour), reset_to=3, using="default"
+            )
 
         LEASE_ENDINGS[ending](claimed, other)
 

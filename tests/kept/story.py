@@ -236,8 +236,8 @@ def _a_worker_dies_after_a_strict_commit(clock):
 
     def commit_and_die(claimed):
         with transaction.atomic():
-            permit_id, _ = permits.grant(claimed.key, worker=WORKER, using="default")
-        permit = permits.Permit(permit_id, claimed.key, lambda: clock.now + HOUR)
+            permit_id, granted_at = permits.grant(claimed.key, worker=WORKER, using="default")
+        permit = permits.Permit(permit_id, claimed.key, granted_at, lambda: clock.now + HOUR)
         report = Report(
             claimed, Succeeded('"from the permit"'), jitter=0, started_after=0, tags=(("", "paid"),)
         )

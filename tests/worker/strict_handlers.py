@@ -9,12 +9,14 @@ import signal
 import time
 from contextlib import suppress
 from pathlib import Path
+from uuid import uuid4
 
+from django.contrib.auth.models import Group
 from django.db.models import F
 
 from django_backwave import job
 from django_backwave.store.database import failpoint
-from tests.app.models import Account
+from tests.app.models import Account, Entry
 
 
 def _crash_once():
@@ -74,3 +76,26 @@ def deposit_slowly(context, folder: str):
 @job(name="strict.deposit_slowly_in_runner", atomic=True, takes_context=True, process=True)
 def deposit_slowly_in_runner(context, folder: str):
     return deposit_slowly.call(context, folder)
+
+
+def book_deposit(key):
+    """Count a deposit twice: in a row of its own, and in the balance that all deposits compete for."""
+    Account.objects.update(cents=F("cents") + 1)
+    Entry.objects.create(key=f"{key} {uuid4()}")
+    time.sleep(0.005)
+
+
+@job(name="strict.book_in_job", atomic=True)
+def book_in_job(number: int):
+    book_deposit(f"job-{number}")
+
+
+@job(name="strict.book_in_steps", takes_context=True, steps=["book"])
+def book_in_steps(context, number: int, count: int):
+    for each in range(count):
+        context.step(f"book:{each}", book_deposit, f"step-{number}-{each}", atomic=True)
+
+
+@job(name="strict.book_in_loop", takes_context=True, steps=["book"])
+def book_in_loop(context, number: int):
+    context.each("book", Group.objects.all(), lambda row: book_deposit(f"row-{number}-{row.pk}"), atomic=True)
