@@ -8,10 +8,11 @@ So the transaction inserts a *request*, which is a mark of no job, and commits o
 from collections.abc import Collection
 from datetime import datetime
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from django.db.models import Expression, Q, QuerySet
 
+from django_backwave.base.ids import new_id
 from django_backwave.core.states import JobState
 from django_backwave.models import Job, Mark
 from django_backwave.store.database import clock
@@ -28,9 +29,9 @@ def insert_for_running_jobs(
     jobs = Job.objects.using(using).filter(matching or Q(), pk__in=job_ids, state=JobState.RUNNING.value)
     running = set(jobs.values_list("pk", flat=True))
     at = clock.current_time(using, now)
-    # The random suffix keeps two transactions that cancel one job from conflicting.
+    # The suffix keeps two transactions that cancel one job from conflicting.
     Mark.objects.using(using).bulk_create(
-        Mark(job_id=_NO_JOB_ID, name=f"{job_id}/{uuid4()}", attempt=0, begun_at=at) for job_id in running
+        Mark(job_id=_NO_JOB_ID, name=f"{job_id}/{new_id()}", attempt=0, begun_at=at) for job_id in running
     )
     return running
 
