@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 from django.contrib.auth.models import Permission
 from django.contrib.contenttypes.models import ContentType
-from django.db import OperationalError, transaction
+from django.db import OperationalError, connection, transaction
 from django.db.models import F
 
 from django_backwave.models import Job
@@ -57,6 +57,24 @@ def test_a_message_that_always_conflicts_becomes_a_job(payments, other, monkeypa
     payments.apply(make_delivery(1))
 
     assert (Entry.objects.count(), Job.objects.get().failures) == (0, 0)
+
+
+@pytest.mark.only_on("mysql")
+def test_a_handler_that_begins_with_a_lock_sees_what_was_committed_before(payments, other):
+    if connection.mysql_is_mariadb:
+        connection.settings_dict["OPTIONS"]["init_command"] = "SET innodb_snapshot_isolation = OFF"
+        connection.close()
+    seen = []
+
+    def lock_just_after_another_commit():
+        Entry.objects.using(other).create(key="earlier")
+        Account.objects.select_for_update().get()
+        seen.append(Entry.objects.filter(key="earlier").exists())
+
+    payments.then[1] = lock_just_after_another_commit
+    payments.apply(make_delivery(1))
+
+    assert seen == [True]
 
 
 def test_a_duplicate_is_skipped(payments, other):
