@@ -104,6 +104,8 @@ def test_consumer_restart_preserves_message_order(rabbit, tmp_path, timeout):
         if timeout == "0":  # its row is written while the handler hangs
             wait_until(Consumer.objects.exclude(busy_since=None).exists)
         process.send(signal.SIGUSR1)
+        process.wait_for("action=consumer_busy", "queue=payments")
+        process.wait_for("tests/amqp/handlers.py")
         process.send(signal.SIGTERM if timeout == "0" else signal.SIGHUP)
         process.wait_for("action=consumer_stopping")
         (tmp_path / "go").touch()

@@ -1,9 +1,13 @@
-"""A runner's only thread besides the main one. It kills the runner if the worker is dead or frozen."""
+"""A runner's only thread besides the main one. It kills the runner if the worker is dead or frozen.
+
+It also tells the worker where the handler is. A signal for that would interrupt the handler's calls.
+"""
 
 import faulthandler
 import signal
 import threading
 import time
+from contextlib import suppress
 
 from django_backwave import system
 from django_backwave.client.stop_switch import StopSwitch
@@ -12,6 +16,7 @@ from django_backwave.features.runners.shared_memory import SharedPage
 from django_backwave.system.linux import ProcessWatch
 from django_backwave.worker import clock
 from django_backwave.worker.database import keepalives
+from django_backwave.worker.running.stack_dump import stack_of_thread
 
 CHECK_INTERVAL_SECONDS = 0.25
 
@@ -27,8 +32,8 @@ class ParentWatchdog:
         self._worker, self._stack = inherited.worker, inherited.stack
         # A forked runner's parent is the fork server, so it must watch the worker by pid, not by getppid().
         self._life = ProcessWatch(self._worker) if is_fork else None
-        # On systems without a signal to request a stack dump, the worker requests it through shared memory.
-        self._page = SharedPage(inherited.page) if system.STACK_SIGNAL is None else None
+        self._page = SharedPage(inherited.page)
+        self._handler_thread = threading.get_ident()
         self.switch: StopSwitch | None = None  # the stop switch of the running attempt
 
     def start(self) -> None:
@@ -41,7 +46,8 @@ class ParentWatchdog:
         stopped: StopSwitch | None = None
         since = 0.0
         while not (system.is_orphan(self._worker) if self._life is None else self._life.has_exited):
-            if self._page is not None and self._page.is_kill_pending:
+            # On systems without a signal to request a last stack dump, shared memory carries the request.
+            if system.STACK_SIGNAL is None and self._page.is_kill_pending:
                 faulthandler.dump_traceback(self._stack)
                 break
             switch, now = self.switch, clock.monotonic()
@@ -52,5 +58,8 @@ class ParentWatchdog:
             elif now - since >= KILL_AFTER_SECONDS + KILL_MARGIN_SECONDS:
                 break
             keepalives.shut_down_unresponsive_sockets()
+            if self._page.is_stack_requested:
+                with suppress(Exception):  # this thread must outlive any error
+                    self._page.write_stack(stack_of_thread(self._handler_thread))
             time.sleep(CHECK_INTERVAL_SECONDS)
         system.kill_self_and_subprocesses()

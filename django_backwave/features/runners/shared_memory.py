@@ -19,8 +19,8 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.core.work import Claimed
 from django_backwave.worker import clock
 
-#: The size of the shared memory. Its largest field, a job's progress as JSON, takes up to about 2,500 bytes.
-PAGE_BYTES = 4096
+#: The size of the shared memory. A job's progress as JSON takes up to 2,500 bytes, and a stack the rest.
+PAGE_BYTES = 16_384
 
 # Offsets of the fields that the worker writes.
 _LEASE_ENDS = slice(0, 8)
@@ -28,11 +28,14 @@ _STOP_REASONS = slice(8, 8 + len(StopReason))  # one byte per reason to stop
 _SHUTTING_DOWN = 22  # nonzero while the worker is shutting down
 _KILL_PENDING = 23
 _CONFIRMED_AT = slice(24, 32)
+_STACK_REQUEST = 34  # changes with each request for the handler's stack
 
 # Offsets of the fields that the runner writes.
 _HOLDS_WRITE_LOCK = 32
+_STACK_ANSWER = 33  # the last request that the runner has answered
 _STARTED_AT = slice(40, 48)
 _PROGRESS = 48
+_STACK = 4096  # text that ends with a null byte
 
 _TIMESTAMP = struct.Struct("d")
 _PROGRESS_HEADER = struct.Struct("II")  # the length of a progress, and its checksum
@@ -105,6 +108,25 @@ class SharedPage:
     @started_at.setter
     def started_at(self, value: float) -> None:
         self._memory[_STARTED_AT] = _TIMESTAMP.pack(value)
+
+    def request_stack(self) -> None:
+        """Ask the runner to write its handler's stack, and to go on."""
+        self._memory[_STACK_REQUEST] = (self._memory[_STACK_ANSWER] + 1) % 256
+
+    @property
+    def is_stack_requested(self) -> bool:
+        """Whether the runner has yet to answer ``request_stack``."""
+        return self._memory[_STACK_REQUEST] != self._memory[_STACK_ANSWER]
+
+    def write_stack(self, stack: str) -> None:
+        """Answer ``request_stack``. A stack that is too long loses its beginning."""
+        data = (stack.encode() + b"\0")[_STACK - PAGE_BYTES :]
+        self._memory[_STACK : _STACK + len(data)] = data
+        self._memory[_STACK_ANSWER] = self._memory[_STACK_REQUEST]
+
+    def read_stack(self) -> str:
+        """Return the stack that the runner wrote last."""
+        return self._memory[_STACK:].partition(b"\0")[0].decode(errors="replace")
 
     def write_progress(self, job: Claimed, progress: Progress) -> None:
         """Write a job's progress to the shared memory, replacing the previous value."""

@@ -5,10 +5,10 @@ times as long.
 """
 
 import _signal  # type: ignore[import-not-found]
-import faulthandler
 import signal
 
 from django_backwave import system
+from django_backwave.worker.processes.crash_stacks import write_crash_stacks_to
 
 
 class SignalState:
@@ -42,5 +42,5 @@ class SignalState:
                     _signal.signal(number, handler)
         if self._stack is not None:
             system.register_stack_dump_signal(self._stack)
-            faulthandler.enable(self._stack, all_threads=False)
+            write_crash_stacks_to(self._stack)
         system.set_signal_mask(self._mask)

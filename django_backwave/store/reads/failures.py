@@ -41,6 +41,15 @@ def last_attempts(jobs: Sequence[Job], *, using: str) -> Readable[Attempt]:
     return Attempt.objects.using(using).filter(last)
 
 
+def abandonment_messages(job_id: UUID, *, using: str) -> dict[int, str]:
+    """Return what is known about the end of a job's abandoned attempts, by their numbers.
+
+    Only this package writes such a message, so it is not sensitive either.
+    """
+    attempts = Attempt.objects.using(using).filter(job_id=job_id, outcome=AttemptOutcome.ABANDONED.value)
+    return dict(attempts.exclude(message="").values_list("number", "message"))
+
+
 def is_class_name(text: object) -> bool:
     """Whether a value is a string that can be a class's short name or its dotted path."""
     return isinstance(text, str) and len(text) <= NAME_LENGTH and all(map(str.isidentifier, text.split(".")))

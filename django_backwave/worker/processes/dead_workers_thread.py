@@ -25,11 +25,15 @@ class DeadWorkersThread:
         self._thread = threading.Thread(target=self._run, name="backwave-dead-workers", daemon=True)
         self._thread.start()
 
-    def add(self, name: str, now: float, *, ordered: bool, cut_off: Container[UUID] = ()) -> None:
+    def add(
+        self, name: str, now: float, *, ordered: bool, cut_off: Container[UUID] = (), death: str = ""
+    ) -> None:
         """Queue a dead worker, so that the thread ends its leases."""
         self._holds_no_lease.pop(name, None)
         self._unsettled.add(name)
-        self._calls.put(partial(self._dead_workers.add, name, now, ordered=ordered, cut_off=cut_off))
+        self._calls.put(
+            partial(self._dead_workers.add, name, now, ordered=ordered, cut_off=cut_off, death=death)
+        )
 
     def holds_no_lease(self, name: str) -> bool:
         """Return whether the last check found that this worker holds no lease, and queue another check.

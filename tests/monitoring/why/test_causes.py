@@ -15,6 +15,7 @@ from django_backwave.base.ids import timestamp_of_id
 from django_backwave.core.bounds import LAST_ATTEMPT
 from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import (
+    DIED_OF_SIGNAL_MESSAGE,
     NO_RUNNER_CAUSE,
     OLDER_WORKER_CAUSE,
     SHUTDOWN_CAUSE,
@@ -253,6 +254,16 @@ def test_errors_are_named_by_class():
 def test_a_dead_job_says_how_long_it_is_kept(settings, keep, until):
     settings.BACKWAVE = {"KEEP_DEAD": keep}
     assert why_reasons(job_after_attempt(FAILED, max_attempts=1), now_plus(9))[0].until == until
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2])
+def test_signal_that_killed_the_last_attempts_worker_is_the_last_reason(max_attempts):
+    job, death = claimed_job(max_attempts=max_attempts), f"{DIED_OF_SIGNAL_MESSAGE}SIGKILL"
+    expire.expire_dead_worker(WORKER, ordered=False, death=death, jitter=float, using="default", now=NOW)
+
+    _, killed = why(job.job_id).reasons
+
+    assert (killed.code, killed.values, killed.act) == ("worker-killed", {"signal": "SIGKILL"}, False)
 
 
 def test_a_dead_letter_names_the_shutdown_that_cut_it_off():
