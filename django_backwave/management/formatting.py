@@ -1,7 +1,9 @@
-"""Formats the tables and reasons that several commands print."""
+"""Formats the tables, times and reasons that several commands print."""
 
 from collections.abc import Sequence
+from datetime import datetime
 
+from django_backwave.base.timestamps import to_utc
 from django_backwave.reasons import Reason
 
 
@@ -12,6 +14,11 @@ def format_table(headings: Sequence[str], rows: Sequence[Sequence[str]], empty_t
     widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
     lines = ("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in (headings, *rows))
     return "\n".join(lines)
+
+
+def format_time(at: datetime) -> str:
+    """Return a time with its zone, as ``arguments.parse_time`` reads it."""
+    return f"{to_utc(at):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def format_reasons(reasons: Sequence[Reason]) -> str:

@@ -15,8 +15,7 @@ from django.utils.translation import ngettext
 
 from django_backwave.base.durations import NO_VALUE, format_duration, seconds_between
 from django_backwave.base.timestamps import to_project_datetime, to_utc
-from django_backwave.client.arguments.display import format_call
-from django_backwave.client.arguments.type_tags import unescape_payload
+from django_backwave.client.arguments.display import celery_reprs, format_payload
 from django_backwave.client.notes import Progress, Word
 from django_backwave.core import celery
 from django_backwave.core.states import JobState, ReadyPhase
@@ -262,19 +261,12 @@ def shortened_json_block(value: Any) -> SafeString:
 
 def render_call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
     """Render a payload as a call of its handler, with the stored JSON in a collapsed section."""
-    function, folded = name.rpartition(".")[2], "{}<details><summary>JSON</summary>{}</details>"
-    with suppress(RecursionError):
-        match unescape_payload(stored):
-            case {"kwargs": {"args": str(args), "kwargs": str(kwargs)} as task} if is_celery:
-                text = _utf8_safe_text_block(f"{function}({join_celery_reprs(args, kwargs)})")
-                if _has_no_masked_arguments(task.get("message"), args, kwargs):
-                    return format_html(folded, text, json_block(stored))
-                return text
-            case {"args": list(args), "kwargs": dict(kwargs)}:
-                return format_html(
-                    folded, _utf8_safe_text_block(format_call(function, args, kwargs)), json_block(stored)
-                )
-    return json_block(stored)
+    if (call := format_payload(name, stored, is_celery=is_celery)) is None:
+        return json_block(stored)
+    text, reprs = _utf8_safe_text_block(call), celery_reprs(stored) if is_celery else None
+    if reprs and not _has_no_masked_arguments(stored["kwargs"].get("message"), *reprs):
+        return text
+    return format_html("{}<details><summary>JSON</summary>{}</details>", text, json_block(stored))
 
 
 def _has_no_masked_arguments(message: Any, args: str, kwargs: str) -> bool:
@@ -288,13 +280,6 @@ def _has_no_masked_arguments(message: Any, args: str, kwargs: str) -> bool:
         return are_default_reprs(json.loads(message)["body"], args, kwargs)
     except ImportError, LookupError, TypeError, ValueError:  # Celery is missing, or the message is invalid
         return False
-
-
-def join_celery_reprs(args: str, kwargs: str) -> str:
-    """Join Celery's reprs of a task's args and kwargs into one argument list."""
-    if args[:1] + args[-1:] in ("()", "[]"):
-        args = args[1:-1].removesuffix(",")
-    return ", ".join(filter(None, [args, "" if kwargs == "{}" else f"**{kwargs}"]))
 
 
 def _utf8_safe_text_block(text: str) -> SafeString:

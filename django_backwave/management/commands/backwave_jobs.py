@@ -13,7 +13,7 @@ from django_backwave.base import tenants
 from django_backwave.client import placement
 from django_backwave.management.base import ExitCodeCommand
 from django_backwave.management.database_check import require_usable_database
-from django_backwave.management.jobs import changing, reading
+from django_backwave.management.jobs import changing, reading, showing
 from django_backwave.management.jobs.options import (
     DEFAULT_LIMIT,
     add_options,
@@ -106,7 +106,7 @@ def _usable_database(alias: str | None, *, notify: OutputWrapper | None) -> str:
 def _act_on_named(action: Any, job_ids: list[UUID], options: dict[str, Any], *, using: str | None) -> Report:
     """Run an action on jobs that are given by id. Without ``using``, each is looked for in all shards."""
     if action == "show":
-        return reading.show(job_ids[0], using=using)
+        return showing.show(job_ids[0], with_payload=bool(options["payload"]), using=using)
     if action == "list":
         return reading.list_named(
             job_ids, {using: job_ids} if using else placement.group_by_database(job_ids)

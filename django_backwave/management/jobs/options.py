@@ -25,7 +25,7 @@ FILTERS = ("queue", "name", "state", "enqueued_before", "tag", "lane", "sequence
 _CHANGE_OPTIONS = ("ids", *FILTERS, "actor")
 _OPTIONS_BY_ACTION = {
     "list": ("ids", *FILTERS, "limit"),
-    "show": ("ids",),
+    "show": ("ids", "payload"),
     "cancel": _CHANGE_OPTIONS,
     "requeue": (*_CHANGE_OPTIONS, "keep_failures"),
     "discard": (*_CHANGE_OPTIONS, "note", "done"),
@@ -56,6 +56,7 @@ def add_options(parser: CommandParser) -> None:
     add("--noinput", "--no-input", action="store_false", dest="interactive", help="Change without asking.")
     add("--actor", help="Who acts, for the audit log. Default: your user and host.")
     add("--limit", type=int_parser(1, 100_000), metavar="N", help=f"For list. Default: {DEFAULT_LIMIT}.")
+    add("--payload", action="store_true", default=None, help="For show: add arguments, errors and logs.")
     add("--keep-failures", action="store_true", default=None, help="For requeue: give no new attempts.")
     add("--note", help="For discard: why, for the audit log.")
     add("--done", action="store_true", default=None, help="For discard: done by hand, so children run.")

@@ -1,10 +1,9 @@
-"""The actions ``list`` and ``show``.
+"""The action ``list``.
 
-Their output ends up in terminals, logs and tickets. So they read no column that can hold a secret or personal
+Its output ends up in terminals, logs and tickets. So it reads no column that can hold a secret or personal
 data: no arguments, outputs, keys, tags, headers or error messages.
 """
 
-from dataclasses import asdict
 from datetime import datetime
 from itertools import batched
 from typing import Any
@@ -15,15 +14,14 @@ from django.db.models import Q
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.outcome import short_class_name
 from django_backwave.core.states import JobState
-from django_backwave.management.formatting import format_reasons, format_table
+from django_backwave.management.formatting import format_table, format_time
 from django_backwave.management.jobs.report import Report
 from django_backwave.models import Job
-from django_backwave.monitoring.why import why
 from django_backwave.operations import conditions
 from django_backwave.store.common import job_tenants
 from django_backwave.store.latches.queries import BATCH_SIZE
 from django_backwave.store.reads.failures import last_error_class_subquery
-from django_backwave.why_messages import quote_if_unprintable, without_names_from_arguments
+from django_backwave.why_messages import quote_if_unprintable
 
 _TIMES = ("enqueued_at", "due_at", "started_at", "finished_at", "expires_at")
 _COLUMNS = ("id", "name", "queue", "state", "priority", "failures", "max_attempts", "worker", *_TIMES)
@@ -37,7 +35,7 @@ def list_matching(filters: dict[str, Any], *, limit: int, using: str) -> Report:
         where = conditions.build_job_filter(**unset | filters)
     else:
         where = job_tenants.belongs_to_current()
-    jobs = _read_jobs(where, limit + 1, using)
+    jobs = read_jobs(where, limit + 1, using)
     if not jobs:
         conditions.warn_of_misspelt_names(filters.get("queue"), filters.get("name"), using)
     text, more = _format_jobs(jobs[:limit]), len(jobs) > limit
@@ -52,24 +50,15 @@ def list_named(job_ids: list[UUID], ids_by_database: dict[str, list[UUID]]) -> R
         job
         for using, ids in ids_by_database.items()
         for batch in batched(ids, BATCH_SIZE)
-        for job in _read_jobs(Q(pk__in=batch), len(batch), using)
+        for job in read_jobs(Q(pk__in=batch), len(batch), using)
     ]
     missing = sorted(set(job_ids).difference(job["id"] for job in jobs))
     lines = [_format_jobs(jobs), *(f"{job_id}: not found" for job_id in missing)]
     return Report("\n".join(lines), {"jobs": jobs, "more": False, "not_found": missing}, not missing)
 
 
-def show(job_id: UUID, *, using: str | None) -> Report:
-    """Show one job, and why it is in its state."""
-    answer = why(job_id, using=using)
-    reasons = list(map(without_names_from_arguments, answer.reasons))
-    job = next(iter(_read_jobs(Q(pk=answer.id), 1, answer.database)), None)
-    lines = [f"{name:<13} {_format_value(value)}" for name, value in (job or {}).items()]
-    text = "\n\n".join(filter(None, ["\n".join(lines), format_reasons(reasons)]))
-    return Report(text, {"job": job, "reasons": [asdict(each) for each in reasons]}, job is not None)
-
-
-def _read_jobs(where: Q, limit: int, using: str) -> list[dict[str, Any]]:
+def read_jobs(where: Q, limit: int, using: str) -> list[dict[str, Any]]:
+    """Return the columns of the newest matching jobs that ``list`` and ``show`` print."""
     jobs = Job.objects.using(using).only(*_COLUMNS).readable().filter(where).order_by("-pk")
     rows = jobs.values(*_COLUMNS, error=last_error_class_subquery())[:limit]
     return [
@@ -86,11 +75,12 @@ def _read_jobs(where: Q, limit: int, using: str) -> list[dict[str, Any]]:
 
 
 def _format_jobs(jobs: list[dict[str, Any]]) -> str:
-    rows = [[_format_value(job[column]) for column in _TABLE_COLUMNS] for job in jobs]
+    rows = [[format_cell(job[column]) for column in _TABLE_COLUMNS] for job in jobs]
     return format_table([column.replace("_", " ") for column in _TABLE_COLUMNS], rows, "No job matches.")
 
 
-def _format_value(value: object) -> str:
+def format_cell(value: object) -> str:
+    """Format a column's value on one line, so that it can't control a terminal."""
     if isinstance(value, datetime):
-        return f"{value:%Y-%m-%d %H:%M:%S} UTC"
+        return format_time(value)
     return "-" if value is None else quote_if_unprintable(str(value))

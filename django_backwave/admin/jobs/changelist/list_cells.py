@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.client import discovery
-from django_backwave.client.arguments.display import format_value
+from django_backwave.client.arguments.display import format_value, join_celery_reprs
 from django_backwave.client.arguments.type_tags import TYPED, unescape_payload
 from django_backwave.core import celery
 from django_backwave.core.limiting.limits import limit_of
@@ -162,7 +162,7 @@ def format_arguments(payload: str, *, is_celery: bool = False) -> str:
         # because the excerpt may end in the middle of the message.
         if is_celery:
             reprs = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
-            return _to_single_line(display.join_celery_reprs(reprs["args"], reprs["kwargs"]))
+            return _to_single_line(join_celery_reprs(reprs["args"], reprs["kwargs"]))
         call = unescape_payload(decode_json(payload))
         named = (f"{name}={_format_truncated_argument(value)}" for name, value in call["kwargs"].items())
         return _to_single_line(", ".join([*map(_format_truncated_argument, call["args"]), *named]))
