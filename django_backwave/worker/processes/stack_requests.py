@@ -11,7 +11,6 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
 
 from django_backwave import system
 from django_backwave.worker.reporting.dropped_reports import call_with_timeout
@@ -28,8 +27,6 @@ END_TIMEOUT_SECONDS = 1.0
 #: This byte ends the thread. No signal has the number 0.
 _END = b"\0"
 
-_is_listening = False
-
 
 @contextmanager
 def answering_stack_requests(answer: Callable[[], None]) -> Iterator[None]:
@@ -37,7 +34,6 @@ def answering_stack_requests(answer: Callable[[], None]) -> Iterator[None]:
 
     It does nothing outside the main thread, or if the caller uses the wakeup descriptor, as asyncio may.
     """
-    global _is_listening
     with ExitStack() as cleanup:
         if system.STACK_REQUEST_SIGNAL is not None and _is_wakeup_descriptor_free():
             reader, writer = os.pipe()
@@ -48,10 +44,9 @@ def answering_stack_requests(answer: Callable[[], None]) -> Iterator[None]:
             )
             thread.start()
             cleanup.callback(_end_thread, thread, writer)
-            _install_fork_hook()
-            _is_listening = True
+            # A handler's forks don't keep this setting, because asyncio resets it after each fork.
             signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-            cleanup.callback(_stop_listening)
+            cleanup.callback(signal.set_wakeup_fd, -1)
         yield
 
 
@@ -90,15 +85,3 @@ def _end_thread(thread: threading.Thread, writer: int) -> None:
     with suppress(OSError):  # closing the pipe would not do, because a handler's forks keep it open
         os.write(writer, _END)
     thread.join(END_TIMEOUT_SECONDS)
-
-
-def _stop_listening() -> None:
-    global _is_listening
-    if _is_listening:
-        _is_listening = False
-        signal.set_wakeup_fd(-1)
-
-
-@cache
-def _install_fork_hook() -> None:
-    system.at_fork(after_in_child=_stop_listening)  # or a signal to a fork would count as one to its parent
