@@ -270,7 +270,10 @@ def test_sigusr1_is_answered_through_a_supervisor_that_is_stopping(tmp_path):
 @pytest.mark.parametrize(
     ("code", "outputs"),
     [
-        ("signal.signal(signal.SIGUSR1, lambda *_: os.write(2, b'own\\n'))", ["own", "action=running_jobs"]),
+        (
+            "signal.signal(signal.SIGUSR1, lambda *_: os.write(2, b'reopened\\n'))",
+            ["reopened", "action=running_jobs"],
+        ),
         ("import faulthandler; faulthandler.register(signal.SIGUSR1)", ["most recent call first"]),
         (
             "import faulthandler; faulthandler.register(signal.SIGUSR1, chain=True)",
@@ -281,10 +284,7 @@ def test_sigusr1_is_answered_through_a_supervisor_that_is_stopping(tmp_path):
 )
 def test_projects_own_sigusr1_handler_keeps_working(tmp_path, code, outputs):
     with make_project(tmp_path, at_import=code).manage("backwave_worker") as process:
-        process.wait_for("action=worker_started")
-        process.send(signal.SIGUSR1)
-        for output in outputs:
-            process.wait_for(output)
+        request_stacks_until(process, *outputs)  # faulthandler prints nothing in a thread that is starting
 
 
 def test_sigusr1_to_a_fork_does_not_reach_the_worker(tmp_path):
