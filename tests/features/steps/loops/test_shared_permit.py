@@ -1,6 +1,7 @@
 """At a strict isolation level, rows and steps share a permit, and each still commits only under the lease."""
 
 import math
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
@@ -126,4 +127,22 @@ def test_another_permit_with_the_same_id_lets_nothing_commit(book, other):
 
     book(grant_again_after_failover)
 
+    assert committed_rows() == [0, 1]
+
+
+def write_entry(key):
+    Entry.objects.create(key=key)
+
+
+def step_around_a_failed_atomic_block(context):
+    context.step("write:0", write_entry, "0", atomic=True)
+    with suppress(ValueError), context.atomic():
+        raise ValueError("The order is not complete yet.")
+    context.step("write:1", write_entry, "1", atomic=True)
+
+
+def test_a_step_after_a_failed_atomic_block_gets_a_new_permit(other):
+    job(name="shop.book", takes_context=True, steps=["write"])(step_around_a_failed_atomic_block).enqueue()
+
+    assert [each.outcome for each in run_jobs()] == ["succeeded"]
     assert committed_rows() == [0, 1]
