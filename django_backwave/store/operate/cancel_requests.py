@@ -53,5 +53,11 @@ def take(request_id: int, *, using: str) -> bool:
     return bool(skip_locked(request, using=using).values_list("pk") and request._raw_delete(using))
 
 
+def delete_for_jobs(job_ids: Collection[UUID], *, using: str) -> None:
+    """Delete the requests that no sweep has carried out yet, because these jobs are requeued."""
+    if ids := [request_id for request_id, job_id in read_job_ids(using=using).items() if job_id in job_ids]:
+        Mark.objects.using(using).filter(pk__in=ids)._raw_delete(using)
+
+
 def _requests(using: str) -> QuerySet[Mark]:
     return Mark.objects.using(using).filter(job_id=_NO_JOB_ID)

@@ -97,6 +97,26 @@ def test_each_job_of_a_mixed_list_has_its_result_and_one_action(other, running):
     assert sorted(Action.objects.values_list("job_id", flat=True)) == sorted(results)
 
 
+def test_an_earlier_callback_that_raises_does_not_put_the_cancel_off(running):
+    with suppress(ZeroDivisionError), strict_work():
+        transaction.on_commit(lambda: 1 / 0)
+        operations.cancel([running.job_id])
+
+    assert job_row(running).cancel_requested_at is not None
+
+
+def test_a_requeue_clears_a_request_that_no_sweep_has_found(running):
+    commit_request_and_die(running)
+    Job.objects.update(
+        state=JobState.DEAD_LETTERED.value, finished_at=datetime.now(UTC), lease_expires_at=None
+    )
+
+    operations.requeue([running.job_id])
+    make_maintenance()._sweep()
+
+    assert job_row(running).state == JobState.READY
+
+
 def test_a_rollback_cancels_nothing(running):
     with suppress(GiveUp), strict_work():
         operations.cancel([running.job_id])
