@@ -62,7 +62,7 @@ def _insert_across_shards(
     written: dict[UUID, JobResult] = {}
     with ExitStack() as stack:
         for alias in aliases:
-            stack.enter_context(atomic_write(alias))
+            stack.enter_context(atomic_write(alias, keeps_level=True))  # for receivers of task_enqueued
         for using, jobs in sorted(by_database.items()):
             # A receiver of task_enqueued may enqueue further jobs, which belong in the same shard.
             with receipts.EnqueueTracker() as shard_tracker, shards.in_database(using):

@@ -10,7 +10,7 @@ from django.contrib.auth.models import User
 from django.db import OperationalError, connections, transaction
 
 from django_backwave import current_shard, enqueue_many, job, on_shard, schedules, send_event, why
-from django_backwave.compat import task
+from django_backwave.compat import task, task_enqueued
 from django_backwave.core.latches import Parent
 from django_backwave.exceptions import (
     DuplicateKey,
@@ -132,6 +132,28 @@ def test_enqueue_many_routes_each_call_to_its_shard_and_writes_all_or_none():
         (["us"], "order:3"),
     ]
     assert len(enqueued_jobs()) == 3
+
+
+@pytest.mark.only_on("postgres")
+def test_receivers_of_an_enqueue_across_shards_keep_the_projects_isolation_level():
+    calls, levels = [((create_order_in(alias),), {}) for alias in ("eu", "us")], []
+
+    def note_level(**_):
+        with connections[current_shard()].cursor() as cursor:
+            cursor.execute("SHOW transaction_isolation")
+            levels.append(cursor.fetchone()[0])
+
+    for alias in ("eu", "us"):
+        with connections[alias].cursor() as cursor:
+            cursor.execute("SET default_transaction_isolation = serializable")
+    task_enqueued.connect(note_level)
+    try:
+        enqueue_many(accept_arguments, calls)
+    finally:
+        task_enqueued.disconnect(note_level)
+        connections.close_all()
+
+    assert levels == ["serializable"] * 2
 
 
 def test_partial_commit_across_shards_raises_outcome_unknown_and_can_be_retried(monkeypatch):
