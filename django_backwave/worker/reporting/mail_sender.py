@@ -213,8 +213,11 @@ def _send_as_one(mails: Sequence[_Mail]) -> None:
     first = mails[0]
     args, kwargs = first.arguments
     try:
-        message = _merge(mails) if mails[1:] else first.message
-        count = first.variables.copy_for_job(copy_context()).run(first.send, message, *args, **kwargs)
+        # One tenant's context must not choose the server for other tenants' texts.
+        message, variables = (
+            (_merge(mails), StartupContext()) if mails[1:] else (first.message, first.variables)
+        )
+        count = variables.copy_for_job(copy_context()).run(first.send, message, *args, **kwargs)
         # With ``fail_silently``, which Django's handler uses, only the count shows a failure.
         problem = "the mail backend has not accepted it" if count == 0 else ""
     except BaseException as error:  # SystemExit would end the thread

@@ -187,6 +187,19 @@ def test_backend_sees_the_plain_context_variables_of_the_log_call(server, sender
     assert seen == ["acme", "public"]
 
 
+def test_merged_mail_is_not_sent_as_one_of_its_tenants(server, sender):
+    tenant, seen = ContextVar("tenant", default="public"), []
+    server.answer, server.seconds_per_mail = lambda: seen.append(tenant.get()), 10.0
+    for name in ("acme", "bolt", "cork"):
+        context = copy_context()
+        context.run(tenant.set, name)
+        context.run(log_errors, server, 1)
+
+    open_gate_and_finish(server, sender)
+
+    assert seen == ["acme", "public"]
+
+
 def refuse_connection():
     raise ConnectionRefusedError("the server is down")
 
