@@ -1,12 +1,18 @@
 """At REPEATABLE READ on MariaDB and MySQL, our reads leave the snapshot to the handler's first read."""
 
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
+from django.contrib.auth.models import Group, Permission
+from django.contrib.contenttypes.models import ContentType
 from django.db import connection, transaction
-from django.db.models import F
+from django.db.models import F, Prefetch
+from django.db.models.signals import post_init
 
 from django_backwave import job
+from django_backwave.checks import check_snapshot_isolation
+from django_backwave.client import discovery
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.docs.conftest import empty_registries  # noqa: F401
@@ -93,6 +99,79 @@ def test_a_loop_keeps_the_locks_of_its_queryset(account, method):
     run_job(visit_locked_rows, method, **WITH_STEP)
 
     assert Entry.objects.get().value == "locked"
+
+
+def visit_rows_with_locked_prefetch(context):
+    locked = Prefetch("content_type", ContentType.objects.select_for_update())
+    rows = Permission.objects.filter(codename="add_account").prefetch_related(locked)
+    context.each("withdraw", rows, note_whether_content_type_is_locked, atomic=True)
+
+
+def note_whether_content_type_is_locked(permission):
+    with second_connection() as other, transaction.atomic(other):
+        rows = ContentType.objects.using(other).filter(pk=permission.content_type_id)
+        is_free = bool(rows.select_for_update(skip_locked=True))
+    Entry.objects.create(key="content type", value="free" if is_free else "locked")
+
+
+def test_a_loop_keeps_the_locks_of_a_prefetch(account):
+    run_job(visit_rows_with_locked_prefetch, **WITH_STEP)
+
+    assert Entry.objects.get().value == "locked"
+
+
+def ignore_account(account: Account):
+    pass
+
+
+def test_a_write_during_the_read_of_an_argument_survives(account):
+    def audit_read(instance, **_):
+        if not instance.get_deferred_fields():
+            Entry.objects.create(key="audit", value="0")
+
+    job(name="shop.withdraw", atomic=True)(ignore_account).enqueue(account)
+    post_init.connect(audit_read, sender=Account)
+    try:
+        assert [each.outcome for each in run_jobs()] == ["succeeded"]
+    finally:
+        post_init.disconnect(audit_read, sender=Account)
+
+    assert Entry.objects.filter(key="audit").exists()
+
+
+def withdraw_in_locking_loop(context):
+    rows = Group.objects.select_for_update()
+    context.each("withdraw", rows, withdraw_just_after_another_withdrawal, atomic=True)
+
+
+def test_with_snapshot_isolation_a_locking_loop_sees_the_earlier_withdrawal(account):
+    Group.objects.create(name="customers")
+    with connection.cursor() as cursor:
+        use_repeatable_read(cursor, snapshot_isolation=True)
+
+    assert run_job(withdraw_in_locking_loop, **WITH_STEP) == ["succeeded"]
+
+    assert [entry.key for entry in Entry.objects.all()] == ["first"]
+
+
+@pytest.mark.parametrize(
+    ("snapshot_isolation", "handler", "atomic", "ids"),
+    [
+        (True, withdraw_from_instance, True, ["django_backwave.E020"]),
+        (True, withdraw_from_list, True, ["django_backwave.E020"]),
+        (True, withdraw_from_instance, False, []),
+        (True, note_whether_account_is_locked, True, []),
+        (False, withdraw_from_instance, True, []),
+    ],
+)
+def test_check_finds_a_snapshot_that_the_arguments_start(account, snapshot_isolation, handler, atomic, ids):
+    with connection.cursor() as cursor:
+        use_repeatable_read(cursor, snapshot_isolation=snapshot_isolation)
+    job(name="shop.withdraw", atomic=atomic)(handler)
+
+    with mock.patch.object(discovery, "discover"):  # the test project has such jobs too
+        assert [each.id for each in check_snapshot_isolation(databases=["default"])] == ids
+        assert check_snapshot_isolation(databases=None) == []
 
 
 def test_reading_an_argument_does_not_lock_it(account):

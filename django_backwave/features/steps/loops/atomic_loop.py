@@ -28,14 +28,14 @@ class AtomicLoop(RowLoop):
     def _run_row(self, step: StepRecord) -> StepRecord:
         after = self._position.after
         if not self._upcoming_keys:
-            with isolation.reading_before_snapshot(self._attempt.using):
+            with isolation.reading_before_snapshot(self._attempt.using, returns_rows=False):
                 page = self._source.read_page(step, after=after, size=UPCOMING_KEYS, keys_only=True)
             self._upcoming_keys.extend(page)
         if not self._upcoming_keys:
             return self._with_empty_page(step)
 
         upcoming = self._upcoming_keys[0]
-        with self._reading_rows():
+        with isolation.reading_before_snapshot(self._pager.using):
             if after and self._pager.has_automatic_keys:
                 row = self._reader.read_first_between(after, upcoming)  # a row may have entered the filter
             else:

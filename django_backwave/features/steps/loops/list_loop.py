@@ -13,6 +13,7 @@ from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.loop_position import RowKey
 from django_backwave.features.steps.loops.key_list import pack_keys, unpack_keys
 from django_backwave.features.steps.loops.row_loop import RowLoop
+from django_backwave.store.database import isolation
 
 
 class _Batch(NamedTuple):
@@ -65,7 +66,7 @@ class ListLoop(RowLoop):
         return self._batch.record_in(step, after=after)
 
     def _run_batch(self, batch: _Batch, step: StepRecord) -> StepRecord:
-        with self._reading_rows():
+        with isolation.reading_before_snapshot(self._pager.using):
             rows = self._rows_read_ahead or self._pager.read_rows(batch.remaining)
         self._batch, self._rows_read_ahead = None, {}
         if 0 < len(rows) < len(batch.remaining):
