@@ -7,6 +7,7 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, connections, transaction
 from django.db.models import F
 
@@ -50,7 +51,8 @@ def in_step(context):
 
 
 def in_loop(context):
-    context.each("work", Account.objects.all(), lambda _: work(), atomic=True)
+    # Not the accounts: MariaDB locks the loop's own row, so no rival could change it.
+    context.each("work", Group.objects.all(), lambda _: work(), atomic=True)
 
 
 KINDS = {
@@ -72,6 +74,7 @@ def run(kind, function, **options):
 @pytest.fixture(autouse=True)
 def _account(transactional_db, monkeypatch):
     Account.objects.create(cents=0)
+    Group.objects.create(name="customers")
     monkeypatch.setattr(project_level, "MAX_PAUSE_SECONDS", 0.0)
     work.reset_mock()
     yield

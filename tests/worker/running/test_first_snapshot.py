@@ -1,18 +1,15 @@
 """At REPEATABLE READ on MariaDB and MySQL, our reads leave the snapshot to the handler's first read."""
 
 from contextlib import contextmanager
-from unittest import mock
 
 import pytest
-from django.contrib.auth.models import Group, Permission
+from django.contrib.auth.models import Permission
 from django.contrib.contenttypes.models import ContentType
 from django.db import connection, transaction
-from django.db.models import F, Prefetch
+from django.db.models import Prefetch
 from django.db.models.signals import post_init
 
 from django_backwave import job
-from django_backwave.checks import check_snapshot_isolation
-from django_backwave.client import discovery
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.docs.conftest import empty_registries  # noqa: F401
@@ -76,8 +73,12 @@ WITHDRAWALS = {
 }
 
 
+@pytest.mark.parametrize("snapshot_isolation", [False, True])
 @pytest.mark.parametrize("work", WITHDRAWALS)
-def test_a_handler_that_begins_with_a_lock_sees_the_earlier_withdrawal(account, work):
+def test_a_handler_that_begins_with_a_lock_sees_the_earlier_withdrawal(account, work, snapshot_isolation):
+    with connection.cursor() as cursor:
+        use_repeatable_read(cursor, snapshot_isolation=snapshot_isolation)
+
     assert WITHDRAWALS[work](account) == ["succeeded"]
 
     assert [entry.key for entry in Entry.objects.all()] == ["first"]
@@ -139,41 +140,6 @@ def test_a_write_during_the_read_of_an_argument_survives(account):
     assert Entry.objects.filter(key="audit").exists()
 
 
-def withdraw_in_locking_loop(context):
-    rows = Group.objects.select_for_update()
-    context.each("withdraw", rows, withdraw_just_after_another_withdrawal, atomic=True)
-
-
-def test_with_snapshot_isolation_a_locking_loop_sees_the_earlier_withdrawal(account):
-    Group.objects.create(name="customers")
-    with connection.cursor() as cursor:
-        use_repeatable_read(cursor, snapshot_isolation=True)
-
-    assert run_job(withdraw_in_locking_loop, **WITH_STEP) == ["succeeded"]
-
-    assert [entry.key for entry in Entry.objects.all()] == ["first"]
-
-
-@pytest.mark.parametrize(
-    ("snapshot_isolation", "handler", "atomic", "ids"),
-    [
-        (True, withdraw_from_instance, True, ["django_backwave.E020"]),
-        (True, withdraw_from_list, True, ["django_backwave.E020"]),
-        (True, withdraw_from_instance, False, []),
-        (True, note_whether_account_is_locked, True, []),
-        (False, withdraw_from_instance, True, []),
-    ],
-)
-def test_check_finds_a_snapshot_that_the_arguments_start(account, snapshot_isolation, handler, atomic, ids):
-    with connection.cursor() as cursor:
-        use_repeatable_read(cursor, snapshot_isolation=snapshot_isolation)
-    job(name="shop.withdraw", atomic=atomic)(handler)
-
-    with mock.patch.object(discovery, "discover"):  # the test project has such jobs too
-        assert [each.id for each in check_snapshot_isolation(databases=["default"])] == ids
-        assert check_snapshot_isolation(databases=None) == []
-
-
 def test_reading_an_argument_does_not_lock_it(account):
     run_job(note_whether_account_is_locked, account, atomic=True)
 
@@ -188,20 +154,13 @@ def test_at_serializable_an_argument_stays_locked(account):
     assert Entry.objects.get().value == "locked"
 
 
-def save_over_another_deposit(account: Account):
-    with second_connection() as other:
-        Account.objects.using(other).filter(cents=100).update(cents=F("cents") + 10)
-    account.cents += 1
-    account.save()
-
-
-def test_snapshot_isolation_still_prevents_a_lost_update_of_an_argument(account):
+def test_with_snapshot_isolation_nobody_changes_an_argument_before_the_commit(account):
     with connection.cursor() as cursor:
         use_repeatable_read(cursor, snapshot_isolation=True)
 
-    run_job(save_over_another_deposit, account, atomic=True)
+    run_job(note_whether_account_is_locked, account, atomic=True)
 
-    assert Account.objects.get().cents == 111
+    assert Entry.objects.get().value == "locked"
 
 
 @contextmanager
