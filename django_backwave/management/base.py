@@ -16,6 +16,8 @@ class BackWaveCommand(BaseCommand):
     #: Whether the command was started from a shell, so that it may handle signals and end the process.
     owns_process = False
     verbosity = 1
+    #: The options that narrow a change, so that it takes more jobs without them.
+    filter_options: tuple[str, ...] = ()
 
     def __init__(self, stdout: Any = None, stderr: Any = None, *args: Any, **kwargs: Any) -> None:
         stdout = stdout or streams.PipeTolerantStream(sys.stdout)
@@ -40,13 +42,30 @@ class BackWaveCommand(BaseCommand):
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Parse the keywords of a ``call_command``, and escape in the caller's streams while it runs."""
         if not self.owns_process:
-            options = parse_keywords(self.create_parser("", ""), options)
+            options = options | self._parse_own_keywords(options)
         self.verbosity = options["verbosity"]
         with (
             streams.escaping_unencodable(options.get("stdout") or sys.stdout),
             streams.escaping_unencodable(options.get("stderr")),
         ):
             return self.execute_parsed(*args, **options)
+
+    def _parse_own_keywords(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Parse the options that this package declares, unless they have their defaults.
+
+        A project's subclass keeps its own options and defaults as they are: its parsers may not accept their
+        own results, and a list that it has as a default would be extended.
+        """
+        default_of = self.create_parser("", "").get_default
+        given = {
+            dest: value
+            for dest, value in options.items()
+            if type(value) is not type(default_of(dest)) or value != default_of(dest)
+        }
+        own_class = next(
+            each for each in type(self).__mro__ if each.__module__.startswith("django_backwave.")
+        )
+        return parse_keywords(own_class().create_parser("", ""), given, filters=self.filter_options)
 
     def execute_parsed(self, *args: Any, **options: Any) -> str | None:
         """Run the system checks, and then ``handle``."""
@@ -78,23 +97,20 @@ class ConfirmingCommand(BackWaveCommand):
     """A command that asks before a change, unless it gets ``--noinput``."""
 
     # Django's own commands store the flag as ``interactive``, which makes ``no_input=False`` mean "don't
-    # ask". Here that name is only a further keyword.
+    # ask". Here that name is a further keyword, which wins over the flag.
     stealth_options = ("interactive",)
-    asks = True
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare ``--noinput``."""
         parser.add_argument("--noinput", "--no-input", action="store_true", help="Change without asking.")
 
     def execute_parsed(self, *args: Any, **options: Any) -> str | None:
-        """Note whether to ask, and execute the command."""
-        self.asks = bool(options.get("interactive", True)) and not options["noinput"]
+        """Execute the command with the option ``interactive``, which says whether to ask."""
+        options.setdefault("interactive", not options.get("noinput"))
         return super().execute_parsed(*args, **options)
 
     def confirm(self, question: str, *, answer: str) -> None:
-        """Raise CommandError unless the user types ``answer``, or is not to be asked."""
-        if not self.asks:
-            return
+        """Raise CommandError unless the user types ``answer``."""
         # Write to standard error, so that the question is seen while the output goes into a pipe.
         self.stdout.flush()
         self.stderr.write(question, style_func=str, ending="")

@@ -5,40 +5,57 @@ each value is written as a command line's text, and goes through the command's o
 """
 
 from argparse import SUPPRESS, Action, ArgumentParser, _AppendAction
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any
+
+from django.utils.functional import Promise
 
 from django_backwave.base.reprs import short_repr
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.text.user_input import as_plain_string, thousands_separator_advice
 
 
-def parse_keywords(parser: ArgumentParser, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options as ``parser`` reads them. None and False leave an option out. Raises CommandError.
+def parse_keywords(
+    parser: ArgumentParser, given: dict[str, Any], *, filters: Collection[str]
+) -> dict[str, Any]:
+    """Return those of the ``given`` options that ``parser`` declares, as it reads them. Raises CommandError.
+
+    None, False and an empty list leave an option out. For one of the ``filters`` only None does, because a
+    change would otherwise take all jobs where its caller meant none.
 
     ``call_command()`` has parsed its positional arguments already, and doesn't say which options came from
     them. So an option's parser must read the text of its own result as that result.
     """
     actions: dict[str, Action] = {}
     for action in parser._actions:
-        if action.default != SUPPRESS:  # not --help and --version
+        action.required = False  # call_command() has checked that
+        if action.dest in given and action.default != SUPPRESS:
             actions.setdefault(action.dest, action)
     named: list[str] = []
     positional: list[str] = []
     unchanged: dict[str, object] = {}
     for dest, action in actions.items():
-        value = options.get(dest)
-        if (action.nargs == 0 and value in (False, "")) or (
-            value in ([], (), set()) and _takes_several(action)
-        ):
-            # These can say more than the option's absence, as ``schedules=False`` and ``state=[]`` do.
+        value = _normalize(given[dest], action)
+        if dest in filters and (value is False or value == []):
+            parser.error(f"{dest}={short_repr(value)} selects nothing. To leave this filter out, pass None.")
+        if (action.nargs == 0 and value in (False, "")) or (value == [] and _takes_several(action)):
+            # These can say more than the option's absence, as ``schedules=False`` does.
             unchanged[dest] = False if action.nargs == 0 else []
-        elif value is not None and value is not False and value is not action.default:
+        elif value is not None and value is not False:
             (named if action.option_strings else positional).extend(_as_arguments(value, action, parser))
     parsed = parser.parse_args([*named, "--", *positional] if positional else named)
-    return options | vars(parsed) | unchanged
+    return {dest: getattr(parsed, dest) for dest in actions} | unchanged
+
+
+def _normalize(value: object, action: Action) -> Any:
+    """Return a lazy string or a tag's pair as a string, and any other iterable as a list."""
+    if isinstance(value, str | Promise):
+        return as_plain_string(value)
+    if action.metavar == "TAG" and isinstance(value, tuple | list) and None not in value and len(value) == 2:
+        return "=".join(map(_as_text, value))
+    return list(value) if isinstance(value, Iterable) else value
 
 
 def _takes_several(action: Action) -> bool:
@@ -52,9 +69,7 @@ def _as_arguments(value: Any, action: Action, parser: ArgumentParser) -> list[st
         if value != action.const:
             parser.error(f"argument {name}: must be True or False, got {short_repr(value)}.")
         return [name]
-    if action.metavar == "TAG" and isinstance(value, tuple | list) and None not in value and len(value) == 2:
-        value = "=".join(map(_as_text, value))
-    values = list(value) if isinstance(value, Iterable) and not isinstance(value, str) else [value]
+    values = value if isinstance(value, list) else [value]
     if len(values) != 1 and not _takes_several(action):
         parser.error(f"argument {name}: takes one value, got {short_repr(value)}.")
     texts = [_as_text(getattr(each, "id", each) if action.metavar == "ID" else each) for each in values]

@@ -1,13 +1,15 @@
-"""Lists the known queues and job names, which are used to detect typos in an operator's input."""
+"""Lists the known queues, job names and limits, which are used to detect typos in an operator's input."""
 
 from contextlib import suppress
 
 from django.db import OperationalError
+from django.db.models import Q
 
 from django_backwave import conf
-from django_backwave.client import discovery, registry
+from django_backwave.client import discovery, limits, registry
 from django_backwave.compat import task_backends
 from django_backwave.core import bridge
+from django_backwave.core.limiting.limits import limit_of
 from django_backwave.core.text.user_input import (
     TypedName,
     clean_input,
@@ -17,6 +19,8 @@ from django_backwave.core.text.user_input import (
 from django_backwave.exceptions import InvalidJob
 from django_backwave.logs import get_logger
 from django_backwave.models import Job
+from django_backwave.monitoring.reads.job_list import lane_condition
+from django_backwave.monitoring.reads.waits.limits import limit_rows
 from django_backwave.store.database.unresponsive import fail_if_unresponsive
 from django_backwave.store.reads import lookups
 
@@ -25,6 +29,12 @@ logger = get_logger("names")
 #: The maximum number of (queue, priority) pairs to read when listing the queues with ready jobs. They are
 #: read by a recursive query with one step per pair, and MySQL aborts such a query at 1,000 steps.
 MAX_QUEUE_PRIORITY_PAIRS = 900
+
+_UNKNOWN_CLAUSES = {
+    "name": "no handler, live worker or job has the name",
+    "queue": "no handler, setting, live worker, pause or job has the queue",
+    "limit": "no handler, worker or job has the limit",
+}
 
 
 def known_queues(using: str) -> set[str]:
@@ -70,8 +80,24 @@ def look_up_target(kind: str, typed: str, using: str) -> TypedName:
     return look_up_exact_name(cleaned, known)
 
 
+def look_up_lane(typed: str, using: str) -> TypedName:
+    """Look up "limit/tenant" or "limit" like ``look_up_target``. Return only the limit if that is unknown.
+
+    Any tenant passes, because tenants come from data.
+    """
+    discovery.discover_ignoring_errors()
+    declared = (each.name for task in registry.tasks() for each in limits.for_task(task) if each.name)
+    known = {*declared, *limit_rows(using=using).values_list("pk", flat=True)}
+    cleaned = clean_input(typed) or typed
+    for text in dict.fromkeys([typed, cleaned]):
+        if limit_of(text) in known or _is_stored("limit", limit_of(text), using):
+            return TypedName(text, known=True)
+    return look_up_exact_name(limit_of(cleaned), known)
+
+
 def _is_stored(kind: str, text: str, using: str) -> bool:
-    jobs = Job.objects.filter(**{"queue" if kind == "queue" else "name": text})
+    column = "queue" if kind == "queue" else "name"
+    jobs = Job.objects.filter(lane_condition(text) if kind == "limit" else Q((column, text)))
     if jobs.using(using).exists():
         return True
     for alias in conf.all_job_databases() if conf.shards() else ():
@@ -81,10 +107,10 @@ def _is_stored(kind: str, text: str, using: str) -> bool:
     return False
 
 
-def describe_unknown_job_name(name: TypedName) -> tuple[str, str]:
-    """Return the clause that says that nothing has this job name, and a sentence of advice."""
+def describe_unknown(kind: str, name: TypedName) -> tuple[str, str]:
+    """Return the clause that says that nothing has this job name, queue or limit, and a line of advice."""
     advice = f"Did you mean {name.nearest!r}?" if name.nearest else "Check the spelling."
-    return f"no handler, live worker or job has the name {name.text!r}", advice
+    return f"{_UNKNOWN_CLAUSES[kind]} {name.text!r}", advice
 
 
 def check_pause_target(kind: str, target: TypedName, using: str) -> None:
@@ -96,7 +122,7 @@ def check_pause_target(kind: str, target: TypedName, using: str) -> None:
         what = "queue" if kind == "queue" else "job name"
         raise InvalidJob(f"Nothing was paused, because '*' is not a pattern. Pause each {what} by itself.")
     if kind != "queue" and not target.known and not _is_stored(kind, target.text, using):
-        problem, advice = describe_unknown_job_name(target)
+        problem, advice = describe_unknown("name", target)
         raise InvalidJob(
             f"Nothing was paused, because {problem}. {advice} "
             "Pause a new job name after its code is deployed."

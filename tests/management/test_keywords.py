@@ -1,5 +1,7 @@
 """A keyword of ``call_command()`` means what the same option means in a shell, and passes the same checks."""
 
+import json
+from argparse import BooleanOptionalAction
 from datetime import UTC, date, datetime, timedelta
 from enum import Enum
 from io import StringIO
@@ -10,6 +12,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.utils.translation import gettext_lazy
 
 from django_backwave import JobState
 from django_backwave.management.worker import celery_setup
@@ -26,6 +29,13 @@ TEXTS = (
     *("billing", "a,b", "-x", "--", "", " x", "' x'", "k=v", "=k=v", "0", "1", "2", "-1", "1.5", "3.600"),
     *("1e99", "nan", "2 h 5 min", "4,2", "auto", "info", "solo", "ready,retrying", "2027-01-31 14:00:00 UTC"),
 )
+
+
+FILTERS_BY_COMMAND = {
+    "backwave_jobs": ("ids", "queue", "name", "state", "enqueued_before", "tag", "lane", "sequence", "error"),
+    "backwave_prune": ("queues", "shards"),
+    "backwave_clear_copy": ("databases",),
+}
 
 
 class Queues(str, Enum):  # noqa: UP042 - unlike a StrEnum's, its str() is not its value
@@ -46,10 +56,14 @@ def required_arguments(name):
 
 def options_from_call(name, /, *arguments, **keywords):
     """Return the options with which a command would run, or "refused"."""
-    command, seen = load_command(name), {}
+    return options_from_command(load_command(name), *required_arguments(name), *arguments, **keywords)
+
+
+def options_from_command(command, /, *arguments, **keywords):
+    seen = {}
     command.execute_parsed = lambda **options: seen.update(options)
     try:
-        call_command(command, *required_arguments(name), *arguments, **keywords)
+        call_command(command, *arguments, **keywords)
     except CommandError:
         return "refused"
     return seen
@@ -87,13 +101,15 @@ def test_true_sets_each_flag_and_a_string_is_refused(name):
             assert options_from_call(name, **{keyword: "false"}) == "refused", keyword
 
 
-def test_none_and_false_leave_each_option_out(name):
+def test_none_leaves_each_option_out_and_so_does_false_except_for_a_filter(name):
     defaults = options_from_call(name, skip_checks=False)
     for option in options_of(load_command(name)):
-        as_false = {option.dest: False} if option.nargs == 0 else {}
+        as_false = defaults | ({option.dest: False} if option.nargs == 0 else {})
+        if option.dest in FILTERS_BY_COMMAND.get(name, ()):
+            as_false = "refused"
         for keyword in keywords_of(option):
             assert options_from_call(name, **{"skip_checks": False, keyword: None}) == defaults
-            assert options_from_call(name, **{"skip_checks": False, keyword: False}) == defaults | as_false
+            assert options_from_call(name, **{"skip_checks": False, keyword: False}) == as_false
 
 
 @pytest.mark.parametrize(
@@ -107,6 +123,12 @@ def test_none_and_false_leave_each_option_out(name):
         ("worker", "max_jobs", 1e6, 1_000_000),
         ("worker", "lease", 1.125, 1.125),
         ("worker", "lease", timedelta(minutes=2), 120),
+        ("worker", "excluded", iter([]), []),
+        ("worker", "queues", gettext_lazy("billing"), ["billing"]),
+        ("worker", "max_time", 0.5, 0.5),
+        ("jobs", "limit", 200_000, 200_000),
+        ("jobs", "actor", gettext_lazy("ana"), "ana"),
+        ("jobs", "state", iter(["ready"]), [JobState.READY]),
         ("worker", "drain", 1, True),
         ("worker", "heartbeat_file", Path("a b"), Path("a b")),
         ("status", "max_dead", 0, 0),
@@ -155,6 +177,8 @@ def test_what_a_shell_could_not_say_is_refused(command, keywords):
         ({"noinput": True}, False),
         ({"interactive": True}, True),
         ({"no_input": False}, True),
+        ({"interactive": None}, False),
+        ({"no_input": True, "interactive": True}, True),
     ],
 )
 @pytest.mark.parametrize("command", ["jobs cancel --queue=default", "clear_copy --database=default"])
@@ -178,3 +202,78 @@ def test_an_empty_list_of_states_does_not_select_all_states():
         call_command("backwave_jobs", "cancel", queue="default", state=[], interactive=False)
 
     assert Job.objects.get().job_state is JobState.READY
+
+
+@pytest.mark.parametrize(
+    ("command", "keyword"), [(name, each) for name, filters in FILTERS_BY_COMMAND.items() for each in filters]
+)
+def test_a_filter_that_is_false_or_empty_is_refused(command, keyword):
+    for value in (False, [], (), frozenset(), {}.keys(), map(str, []), Job.objects.none()):
+        assert options_from_call(command, **{keyword: value}) == "refused", value
+
+
+def subclass_command(name, add_arguments):
+    """Return a project's subclass of a command, which calls ``add_arguments`` with its parser."""
+
+    class Command(type(load_command(name))):
+        def add_arguments(self, parser):
+            super().add_arguments(parser)
+            add_arguments(parser)
+
+    return Command()
+
+
+@pytest.mark.parametrize(
+    ("declaration", "arguments", "expected"),
+    [
+        ({"type": lambda text: int(text) * 60}, ["--own=3"], 180),
+        ({"type": lambda text: int(text) * 60, "default": "3"}, [], 180),
+        ({"type": json.loads}, ['--own={"a": 1}'], {"a": 1}),
+        ({"nargs": "*"}, ["--own", "a", "b"], ["a", "b"]),
+        ({"nargs": "+", "required": True}, ["--own", "a", "b"], ["a", "b"]),
+        ({"action": "append", "default": ["a"]}, ["--own=b"], ["a", "b"]),
+        ({"action": "count"}, ["--own", "--own"], 2),
+        ({"action": BooleanOptionalAction}, ["--own"], True),
+    ],
+)
+def test_an_option_of_a_subclass_is_parsed_once(name, declaration, arguments, expected):
+    command = subclass_command(name, lambda parser: parser.add_argument("--own", **declaration))
+
+    assert options_from_command(command, *required_arguments(name), *arguments)["own"] == expected
+
+
+def test_a_subclass_gets_its_own_keyword_unchanged_and_ours_parsed():
+    command = subclass_command("backwave_worker", lambda parser: parser.add_argument("--own"))
+
+    options = options_from_command(command, own={"a": 1}, exclude_queue="billing")
+
+    assert options["own"] == {"a": 1}
+    assert options["excluded"] == ["billing"]
+
+
+@pytest.mark.parametrize(("keywords", "queues"), [({}, ["mail"]), ({"queue": ["billing"]}, ["billing"])])
+def test_the_defaults_of_a_subclass_hold_until_a_keyword_replaces_them(keywords, queues):
+    command = subclass_command(
+        "backwave_worker", lambda parser: parser.set_defaults(queues=["mail"], shutdown_timeout=1e8)
+    )
+
+    options = options_from_command(command, **keywords)
+
+    assert options["queues"] == queues
+    assert options["shutdown_timeout"] == 1e8
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("command", ["jobs cancel --queue=default", "clear_copy --database=default"])
+def test_a_subclass_can_turn_off_the_question_in_handle(command):
+    name, *arguments = f"backwave_{command}".split()
+    ready_job()
+
+    class Command(type(load_command(name))):
+        def handle(self, **options):
+            assert options["interactive"]
+            super().handle(**options | {"interactive": False})
+
+    call_command(Command(), *arguments, stdout=StringIO(), stderr=StringIO())
+
+    assert not Job.objects.filter(state=JobState.READY).exists()

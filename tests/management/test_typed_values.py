@@ -8,12 +8,14 @@ import pytest
 from django.core.management import CommandError
 from django.utils import timezone
 
-from django_backwave import JobState, Snooze, operations, schedules
+from django_backwave import JobState, Limit, Snooze, operations, schedules
 from django_backwave.base.durations import format_duration
-from django_backwave.client import registry
+from django_backwave.client import limits, registry
+from django_backwave.core.limiting.limits import LimitNumbers, LimitRule
 from django_backwave.management.jobs.options import _OPTIONS_BY_ACTION
-from django_backwave.models import Job
+from django_backwave.models import Job, Mark
 from django_backwave.monitoring.reads.ready_phases import DETAILED_PHASES
+from django_backwave.store.limits.declarations import declare_limits
 from tests.features.steps.support import DAY, flow, plain_workflow  # noqa: F401 - a fixture
 from tests.management.support import COMMANDS, load_command, options_of
 from tests.monitoring.support import dead_letter_id
@@ -52,12 +54,22 @@ def parse_jobs_options(*arguments):
 
 @pytest.mark.parametrize("action", ACTIONS_WITH_NAME)
 def test_an_unknown_job_name_fails_each_action(action):
-    try:
-        code = run_jobs_command(action, "--name=send_newsletter", "--noinput")[0]
-    except CommandError as refusal:
-        code = refusal.returncode
+    with pytest.raises(CommandError, match="has the name 'send_newsletter'") as refusal:
+        run_jobs_command(action, "--name=send_newsletter", "--noinput")
 
-    assert code == (1 if action == "resume" else 2)
+    assert refusal.value.returncode == 2
+
+
+def test_a_pause_can_be_ended_after_its_job_name_is_gone():
+    job = ready_job(name="removed.handler")
+    operations.pause(name="removed.handler")
+    Job.objects.filter(pk=job.pk).update(name="other.handler")
+
+    assert run_jobs_command("resume", "--name=removed.handler")[0] == 0
+
+
+def test_resume_exits_with_1_for_a_known_name_that_is_not_paused():
+    assert run_jobs_command("resume", "--name", flow.job_name)[0] == 1
 
 
 def test_a_name_without_its_module_is_refused_with_the_full_one():
@@ -106,9 +118,57 @@ def test_a_printed_queue_selects_that_queue_and_no_similar_one(queue):
     assert listed_ids(f"--queue={printed}") == [str(job_id)]
 
 
-def test_an_unknown_queue_gets_a_warning_because_it_may_be_made_from_data(caplog):
-    assert run_jobs_command("cancel", "--queue=tenant-7", "--noinput")[0] == 0
+@pytest.mark.parametrize("action", ["list", "pause"])
+def test_an_unknown_queue_gets_a_warning_because_it_may_be_made_from_data(action, caplog):
+    assert run_jobs_command(action, "--queue=tenant-7")[0] == 0
     assert "action=unknown_name kind=queue value=tenant-7" in caplog.text
+
+
+@pytest.mark.parametrize("action", [each for each in FILTER_ACTIONS if each != "list"])
+def test_an_unknown_queue_fails_each_change_of_jobs(action):
+    ready_job(queue="newsletter")
+
+    with pytest.raises(CommandError, match=r"queue 'newsleter'\. Did you mean 'newsletter'") as refusal:
+        run_jobs_command(action, "--queue=newsleter", "--noinput")
+
+    assert refusal.value.returncode == 2
+
+
+def test_a_queue_that_only_a_pause_or_a_finished_job_has_is_known():
+    operations.pause(queue="tenant-7")
+    ready_job(queue="tenant-8", state=JobState.SUCCEEDED)
+
+    assert run_jobs_command("cancel", "--queue=tenant-7", "--noinput")[0] == 0
+    assert run_jobs_command("cancel", "--queue=tenant-8", "--noinput")[0] == 0
+
+
+@pytest.mark.parametrize("lane", ["crn", "crn/acme"])
+@pytest.mark.parametrize("action", FILTER_ACTIONS)
+def test_an_unknown_limit_fails_each_action(action, lane):
+    ready_job(lane="crm/acme")
+
+    with pytest.raises(CommandError, match="has the limit 'crn'") as refusal:
+        run_jobs_command(action, "--lane", lane, "--noinput")
+
+    assert refusal.value.returncode == 2
+
+
+@pytest.mark.parametrize("limit", ["declared", "stored", "removed"])
+def test_a_limit_of_the_code_a_worker_or_a_finished_job_is_known_with_any_tenant(limit, monkeypatch):
+    monkeypatch.setattr(
+        limits, "for_task", lambda task: (Limit(at_once=1, name="declared"),) if task is flow else ()
+    )
+    declare_limits({"stored": LimitRule(True, LimitNumbers(1))}, set(), using="default")
+    ready_job(lane="removed/acme", state=JobState.SUCCEEDED)
+
+    assert listed_ids(f"--lane={limit}/another-tenant") == []
+
+
+@pytest.mark.parametrize("typed", ["'crm/acme'", " crm\r"])
+def test_a_pasted_lane_is_read_like_other_names(typed):
+    job = ready_job(lane="crm/acme")
+
+    assert listed_ids(f"--lane={typed}") == [str(job.pk)]
 
 
 # What is printed.
@@ -197,11 +257,12 @@ def test_a_duration_that_could_be_misread_is_refused(text):
 # Phases.
 
 
+def fail(context):
+    raise ConnectionError
+
+
 @pytest.fixture
 def id_by_phase(plain_workflow):  # noqa: F811
-    def fail(context):
-        raise ConnectionError
-
     def snooze(context):
         raise Snooze(3600)
 
@@ -250,10 +311,8 @@ def test_the_question_of_run_now_tells_sleeping_jobs_from_retries(id_by_phase):
     assert "use --state retrying" in text
 
 
-def test_a_retry_that_has_begun_to_sleep_since_the_question_is_spared(plain_workflow, monkeypatch):  # noqa: F811
-    def fail(context):
-        raise ConnectionError
-
+@pytest.mark.parametrize("selection", ["--state=retrying", "--queue=default"])
+def test_a_retry_that_has_begun_to_sleep_since_the_question_is_spared(selection, plain_workflow, monkeypatch):  # noqa: F811
     def answer_after_the_retry():
         operations.run_now([plain_workflow.result.id])
         plain_workflow.deploy(lambda context: context.sleep("pause", 14 * DAY))
@@ -263,5 +322,50 @@ def test_a_retry_that_has_begun_to_sleep_since_the_question_is_spared(plain_work
     plain_workflow.start(fail, limit=1)
     monkeypatch.setattr("builtins.input", answer_after_the_retry)
 
-    assert "no longer matching: 1" in run_jobs_command("run-now", "--state=retrying")[1]
+    assert "no longer matching: 1" in run_jobs_command("run-now", selection)[1]
     assert listed_ids("--state=sleeping") == [plain_workflow.result.id]
+
+
+@pytest.fixture(params=["due", "retrying", "waiting"])
+def requeued_sleeper(request, plain_workflow):  # noqa: F811
+    """A job that was requeued during its sleep, and whose handler has not reached the sleep again."""
+    plain_workflow.start(lambda context: context.sleep("pause", 14 * DAY), limit=1)
+    operations.cancel([plain_workflow.result.id])
+    operations.requeue([plain_workflow.result.id])
+    if request.param == "retrying":
+        plain_workflow.deploy(fail)
+        plain_workflow.run(limit=1)
+    elif request.param == "waiting":
+        Job.objects.update(state=JobState.WAITING, lane="crm/")
+    return plain_workflow.result.id
+
+
+def test_a_requeued_job_is_listed_as_sleeping_until_its_sleep_is_over(requeued_sleeper):
+    assert [job["phase"] for job in listed_jobs()] == ["sleeping"]
+    assert listed_ids("--state=sleeping") == [requeued_sleeper]
+
+
+def test_run_now_for_retries_and_due_jobs_spares_the_sleep_of_a_requeued_job(requeued_sleeper):
+    until = Mark.objects.get().until
+
+    run_jobs_command("run-now", "--state=retrying,due", "--noinput")
+
+    assert Mark.objects.get().until == until
+
+
+def test_run_now_says_that_it_ends_the_sleep_of_a_requeued_job(requeued_sleeper):
+    until = Mark.objects.get().until
+
+    text = run_jobs_command("run-now", "--name", flow.job_name, "--noinput")[1]
+
+    assert "1 sleeping, due" in text
+    assert Mark.objects.get().until < until
+
+
+def test_a_job_that_fails_after_its_sleep_is_over_is_retrying(plain_workflow):  # noqa: F811
+    plain_workflow.start(lambda context: context.sleep("pause", 14 * DAY), limit=1)
+    operations.run_now([plain_workflow.result.id])
+    plain_workflow.deploy(fail)
+    plain_workflow.run(limit=1)
+
+    assert listed_ids("--state=retrying") == [plain_workflow.result.id]

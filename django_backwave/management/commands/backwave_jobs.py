@@ -17,6 +17,7 @@ from django_backwave.management.jobs import changing, reading, showing
 from django_backwave.management.jobs.filters import resolve_filters
 from django_backwave.management.jobs.options import (
     DEFAULT_LIMIT,
+    FILTERS,
     add_options,
     check_options,
     default_actor,
@@ -38,6 +39,7 @@ class Command(ExitCodeCommand, ConfirmingCommand):
         "List, show, cancel, requeue, discard or run jobs, or pause and resume a queue or job name. "
         "Exits with 1 if something that you have named was not found or not changed."
     )
+    filter_options = ("ids", *FILTERS)
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Declare the options."""
@@ -78,18 +80,20 @@ class Command(ExitCodeCommand, ConfirmingCommand):
         how = _change_arguments(options)
         if action in ("pause", "resume"):
             return changing.pause_or_resume(action, filters, using=using, **how)
-        filters, phases = resolve_filters(filters, using=using)
+        filters, phases = resolve_filters(filters, is_change=action != "list", using=using)
         if action == "list":
             return reading.list_matching(
                 filters, phases, limit=options["limit"] or DEFAULT_LIMIT, using=using
             )
         selection = Selection.from_filters(action.replace("-", "_"), using=using, **filters)
-        return changing.change_matching(selection.narrowed_to(phases), confirm=self._describe_and_ask, **how)
+        confirm = partial(self._describe_and_ask, interactive=options["interactive"])
+        return changing.change_matching(selection.narrowed_to(phases), confirm=confirm, **how)
 
-    def _describe_and_ask(self, description: str) -> None:
-        if self.asks or self.verbosity:
+    def _describe_and_ask(self, description: str, *, interactive: bool) -> None:
+        if interactive or self.verbosity:
             self.stderr.write(description, style_func=str)  # stdout may carry JSON
-        self.confirm("Type 'yes' to continue: ", answer="yes")
+        if interactive:
+            self.confirm("Type 'yes' to continue: ", answer="yes")
 
 
 def _usable_database(alias: str | None, *, notify: OutputWrapper | None) -> str:

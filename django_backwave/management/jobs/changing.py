@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from enum import Enum
 from typing import Any
 from uuid import UUID
@@ -9,9 +10,11 @@ from uuid import UUID
 from django_backwave import operations
 from django_backwave.client import placement
 from django_backwave.management.formatting import format_time
+from django_backwave.management.jobs.filters import resolve_job_name
 from django_backwave.management.jobs.report import Report
 from django_backwave.monitoring.reads import cascades, ready_phases
 from django_backwave.operations import counted
+from django_backwave.store.database import clock
 from django_backwave.why_messages import quote_if_unprintable
 
 #: The results that mean that something was changed.
@@ -82,29 +85,51 @@ def _count_cancelled_descendants(
 def change_matching(selection: counted.Selection, *, confirm: Callable[[str], None], **how: Any) -> Report:
     """Count the jobs that match, pass a description of the change to ``confirm``, and change those jobs."""
     found = selection.count()
-    if found.job_ids:
+    results: dict[UUID, Enum] = {}
+    if found.job_ids and selection.verb == "run_now":
+        results = _confirm_and_run_now(found, confirm=confirm, **how)
+    elif found.job_ids:
         confirm(_describe_change(found, is_done=bool(how.get("done"))))
-    data = _summarize(
-        found.job_ids, {**found.left_out, **found.change(**how).results}, absent="no longer matching"
-    )
+        results = found.change(**how).results
+    data = _summarize(found.job_ids, {**found.left_out, **results}, absent="no longer matching")
     lines = [] if found.job_ids else [f"No job that matches can be {_PARTICIPLES[selection.verb]}."]
     lines += (f"{result}: {count:,}" for result, count in data["counts"].items())
     return Report("\n".join(lines), data)
+
+
+def _confirm_and_run_now(
+    found: counted.CountedJobs, *, confirm: Callable[[str], None], **how: Any
+) -> dict[UUID, Enum]:
+    """End only the sleeps that the question has named. A retry may reach a sleep before the answer comes."""
+    using = found.selection.using
+    due_times = ready_phases.due_times_by_phase(found.job_ids, using=using)
+    confirm("\n".join([_describe_count(found), *_describe_ended_waits(due_times)]))
+    sleeping_ids = due_times.get("sleeping", {})
+    others = replace(
+        found,
+        job_ids=[job_id for job_id in found.job_ids if job_id not in sleeping_ids],
+        selection=found.selection.narrowed_to(~ready_phases.is_sleeping(clock.read(using))),
+    )
+    return others.change(**how).results | replace(found, job_ids=list(sleeping_ids)).change(**how).results
 
 
 def pause_or_resume(verb: str, target: dict[str, str], *, actor: str, using: str) -> Report:
     """Pause or resume a queue or a job name. ``target`` has the key "queue" or "name"."""
     result = _OPERATIONS[verb](**target, actor=actor, using=using)
     [(kind, name)] = target.items()
+    if kind == "name" and result not in _CHANGED:
+        resolve_job_name(name, using=using)  # only now, because a pause can outlast its handler and jobs
     text = f"{'Queue' if kind == 'queue' else 'Job name'} {quote_if_unprintable(name)}: {result.value}"
     return Report(text, {**target, "result": result.value}, result in _CHANGED)
 
 
+def _describe_count(found: counted.CountedJobs) -> str:
+    return f"{_count_jobs(len(found.job_ids))} will be {_PARTICIPLES[found.selection.verb]}."
+
+
 def _describe_change(found: counted.CountedJobs, *, is_done: bool) -> str:
     verb = found.selection.verb
-    sentences = [f"{_count_jobs(len(found.job_ids))} will be {_PARTICIPLES[verb]}."]
-    if verb == "run_now":
-        return "\n".join([*sentences, *_describe_ended_waits(found)])
+    sentences = [_describe_count(found)]
     if is_done:
         sentences.append("Their children will run, and get no output from them.")
     elif (descendants := found.count_descendants()).number:
@@ -112,11 +137,10 @@ def _describe_change(found: counted.CountedJobs, *, is_done: bool) -> str:
     return " ".join(sentences)
 
 
-def _describe_ended_waits(found: counted.CountedJobs) -> Iterator[str]:
+def _describe_ended_waits(due_times: ready_phases.DueTimesByPhase) -> Iterator[str]:
     """Yield a line for each kind of wait that "run now" would end, with the jobs' number and due times."""
-    due_times = ready_phases.due_times_by_phase(found.job_ids, using=found.selection.using)
     for phase, effect in _EFFECT_OF_RUN_NOW.items():
-        if times := due_times.get(phase):
+        if times := due_times.get(phase, {}).values():
             span = " to ".join(dict.fromkeys(map(format_time, (min(times), max(times)))))
             yield f"  {len(times):,} {phase or 'waiting'}, due {span}: {effect}"
     if "retrying" in due_times and due_times.keys() - {"retrying", "due"}:

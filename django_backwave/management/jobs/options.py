@@ -33,6 +33,10 @@ _OPTIONS_BY_ACTION = {
 }
 
 
+class _NoIds(list[UUID]):
+    """The default for the ids. Its type tells it from an empty list that ``call_command()`` was given."""
+
+
 class _StoreOnce(argparse.Action):
     """Refuses a repeated filter. By default the last one would win, and select other jobs than intended."""
 
@@ -50,11 +54,18 @@ def add_options(parser: CommandParser) -> None:
     parser.parse_args = parser.parse_intermixed_args  # type: ignore[method-assign]
     add = parser.add_argument
     add("action", choices=list(_OPTIONS_BY_ACTION), help="What to do.")
-    add("ids", nargs="*", type=_parse_job_id, metavar="ID", help="A job's full id. Give ids or filters.")
+    add(
+        "ids",
+        nargs="*",
+        type=_parse_job_id,
+        default=_NoIds(),
+        metavar="ID",
+        help="A job's full id. Give ids or filters.",
+    )
     add("--json", action="store_true", help="Print one JSON object.")
     add("--database", metavar="ALIAS", help="Where the jobs are. Default: where they are enqueued.")
     add("--actor", help="Who acts, for the audit log. Default: your user and host.")
-    add("--limit", type=int_parser(1, 100_000), metavar="N", help=f"For list. Default: {DEFAULT_LIMIT}.")
+    add("--limit", type=int_parser(1, 2**31), metavar="N", help=f"For list. Default: {DEFAULT_LIMIT}.")
     add("--payload", action="store_true", default=None, help="For show: add arguments, errors and logs.")
     add("--keep-failures", action="store_true", default=None, help="For requeue: give no new attempts.")
     add("--note", help="For discard: why, for the audit log.")

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Case, CharField, OuterRef, Q, QuerySet, Subquery, Value, When
+from django.db.models import Case, CharField, Exists, OuterRef, Q, QuerySet, Subquery, Value, When
 from django.db.models.functions import Coalesce
 from django.db.models.lookups import Exact, In, IsNull
 
 from django_backwave.base.timestamps import to_utc
-from django_backwave.core.states import READY, AttemptOutcome, ReadyPhase
+from django_backwave.core.states import PENDING, READY, AttemptOutcome, ReadyPhase
 from django_backwave.core.steps import StepKind
 from django_backwave.features.steps.store.marks import order_by_last_write
 from django_backwave.models import Attempt, Job, Mark
@@ -31,6 +31,8 @@ from django_backwave.store.reads.queues import BoundedCount
 
 #: The phases, with "scheduled" left to those jobs that have not suspended themselves.
 DETAILED_PHASES = (*(phase.value for phase in ReadyPhase), "sleeping", "awaiting-event", "snoozed")
+
+type DueTimesByPhase = dict[str | None, dict[UUID, datetime]]
 
 
 class _ReadyJobSample(NamedTuple):
@@ -69,15 +71,25 @@ def _has_snoozed_last() -> Exact:
     return Exact(outcome, AttemptOutcome.SNOOZED.value)
 
 
+def is_sleeping(now: datetime) -> Q:
+    """Return the condition that a job has a sleep that "run now" would end early.
+
+    Such a job needn't be suspended. After a requeue it is due, and may fail or wait for a limit before its
+    handler reaches the sleep again.
+    """
+    sleeps = Mark.objects.filter(job_id=OuterRef("pk"), kind=StepKind.SLEEP, done_at=None)
+    return Q(Exists(sleeps.exclude(until__lte=now)), state__in=sorted(PENDING))
+
+
 def detailed_phase_expression(now: datetime) -> Case:
-    """Return the SQL expression for a job's entry of ``DETAILED_PHASES``, or NULL if it is not ready."""
+    """Return the SQL expression for a job's entry of ``DETAILED_PHASES``; NULL unless ready or sleeping."""
     open_steps = Mark.objects.filter(job_id=OuterRef("pk"), kind__isnull=False, done_at=None)
     step_kind = Subquery(order_by_last_write(open_steps).reverse().values("kind")[:1])
     return Case(
+        When(is_sleeping(now), then=Value("sleeping")),
         When(~Q(state=READY), then=None),
         When(due_at__lte=now, then=Value(ReadyPhase.DUE.value)),
         When(retry_condition(ReadyPhase.RETRYING), then=Value(ReadyPhase.RETRYING.value)),
-        When(Exact(step_kind, StepKind.SLEEP.value), then=Value("sleeping")),
         When(Exact(step_kind, StepKind.RECEIVE.value), then=Value("awaiting-event")),
         When(_has_snoozed_last(), then=Value("snoozed")),
         default=Value(ReadyPhase.SCHEDULED.value),
@@ -111,13 +123,14 @@ def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = No
     return {pk: ReadyPhase(phase) for pk, state, phase in rows if state == READY}
 
 
-def due_times_by_phase(ids: Collection[UUID], *, using: str) -> dict[str | None, list[datetime]]:
-    """Group these jobs' due times by their entry of ``DETAILED_PHASES``, or None if they are not ready."""
-    found: dict[str | None, list[datetime]] = {}
+def due_times_by_phase(ids: Collection[UUID], *, using: str) -> DueTimesByPhase:
+    """Group these jobs' due times by their entry of ``DETAILED_PHASES``, or None if they have none."""
+    found: DueTimesByPhase = {}
     phase_expression = detailed_phase_expression(clock.read(using))
     for batch in batched(ids, queries.BATCH_SIZE):
-        for phase, due_at in queries.jobs_by_id(batch, using).values_list(phase_expression, "due_at"):
-            found.setdefault(phase, []).append(to_utc(due_at))
+        rows = queries.jobs_by_id(batch, using).values_list("pk", phase_expression, "due_at")
+        for pk, phase, due_at in rows:
+            found.setdefault(phase, {})[pk] = to_utc(due_at)
     return found
 
 
