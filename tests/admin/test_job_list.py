@@ -82,7 +82,7 @@ def restrict_admin_queryset(monkeypatch, **condition):
     ],
 )
 def test_arguments_are_one_short_line(payload, line):
-    assert format_arguments(payload) == line
+    assert format_arguments("shop.pay", payload) == line
 
 
 @pytest.mark.parametrize("page", ["changelist", "matching_requeue", "matching_discard", "discard"])

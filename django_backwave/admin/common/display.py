@@ -17,6 +17,7 @@ from django_backwave.base.durations import NO_VALUE, format_duration, seconds_be
 from django_backwave.base.timestamps import to_project_datetime, to_utc
 from django_backwave.client.arguments.display import celery_reprs, format_payload
 from django_backwave.client.notes import Progress, Word
+from django_backwave.client.stored_secrets import mask_plain_secrets
 from django_backwave.core import celery
 from django_backwave.core.states import JobState, ReadyPhase
 from django_backwave.core.text.user_input import SHORT_ID_LENGTH, TypedName
@@ -261,6 +262,7 @@ def shortened_json_block(value: Any) -> SafeString:
 
 def render_call(name: str, stored: Any, *, is_celery: bool = False) -> SafeString:
     """Render a payload as a call of its handler, with the stored JSON in a collapsed section."""
+    stored = mask_plain_secrets(name, stored)
     if (call := format_payload(name, stored, is_celery=is_celery)) is None:
         return json_block(stored)
     text, reprs = _utf8_safe_text_block(call), celery_reprs(stored) if is_celery else None

@@ -13,6 +13,7 @@ from django.db.models import Q
 
 from django_backwave.base.timestamps import to_utc
 from django_backwave.client.arguments.display import format_payload
+from django_backwave.client.stored_secrets import mask_plain_secrets
 from django_backwave.core import celery
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.outcome import short_class_name
@@ -92,7 +93,9 @@ def _read_payload(job_id: UUID, using: str) -> dict[str, str | None]:
     if job is None:
         return {"arguments": None, "cause": None}
     # A damaged payload is not printed as it is stored, because its secrets can't be found.
-    call = format_payload(job.name, job.payload, is_celery=job.schema == celery.SCHEMA)
+    call = format_payload(
+        job.name, mask_plain_secrets(job.name, job.payload), is_celery=job.schema == celery.SCHEMA
+    )
     return {"arguments": call or "(They are damaged, and can't be shown.)", "cause": job.cause or None}
 
 

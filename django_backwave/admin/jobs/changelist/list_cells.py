@@ -19,6 +19,7 @@ from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.client import discovery
 from django_backwave.client.arguments.display import format_value, join_celery_reprs
 from django_backwave.client.arguments.type_tags import TYPED, unescape_payload
+from django_backwave.client.stored_secrets import mask_plain_secrets, takes_secret
 from django_backwave.core import celery
 from django_backwave.core.limiting.limits import limit_of
 from django_backwave.core.states import (
@@ -95,7 +96,9 @@ def load_row_details(
     ends = last_outcomes([job for job in begun if phases.get(job.pk) is ReadyPhase.SCHEDULED], using=using)
     return {
         job.pk: RowDetails(
-            arguments=format_arguments(payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA),
+            arguments=format_arguments(
+                job.name, payloads.get(job.pk, ""), is_celery=job.schema == celery.SCHEMA
+            ),
             error=errors.get(job.pk, ""),
             message=_to_single_line(messages.get(job.pk, "")),
             waits_for=[
@@ -155,7 +158,7 @@ def _line_with_tooltip(parts: Sequence[Any], kind: str = "", *, between: str = "
     return format_html('<span class="bw-line {}" title="{}">{}</span>', kind, whole, line) if line else line
 
 
-def format_arguments(payload: str, *, is_celery: bool = False) -> str:
+def format_arguments(job_name: str, payload: str, *, is_celery: bool = False) -> str:
     """Format a JSON payload, which may be truncated, as call arguments such as ``7, to="a@b.example"``."""
     try:
         # A Celery payload has the reprs of the arguments first, and then the message. Parse only the reprs,
@@ -163,10 +166,12 @@ def format_arguments(payload: str, *, is_celery: bool = False) -> str:
         if is_celery:
             reprs = decode_json(payload.partition(',"message":')[0] + "}}")["kwargs"]
             return _to_single_line(join_celery_reprs(reprs["args"], reprs["kwargs"]))
-        call = unescape_payload(decode_json(payload))
+        call = unescape_payload(mask_plain_secrets(job_name, decode_json(payload)))
         named = (f"{name}={_format_truncated_argument(value)}" for name, value in call["kwargs"].items())
         return _to_single_line(", ".join([*map(_format_truncated_argument, call["args"]), *named]))
     except AttributeError, KeyError, RecursionError, TypeError, ValueError:
+        if payload and takes_secret(job_name):  # a secret can't be located in a truncated payload
+            return "…"
         text = payload.removeprefix('{"args":[').removeprefix('],"kwargs":{')
         return _to_single_line(text.removeprefix(f'],"kwargs":["{TYPED}",{{'))
 
