@@ -1,11 +1,13 @@
 """A Celery app as projects write it. Results and the journal are files in BACKWAVE_TEST_CELERY_FOLDER."""
 
+import asyncio
 import gc
 import io
 import logging
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -288,6 +290,29 @@ def sleeps(name):
         time.sleep(300)
     except SoftTimeLimitExceeded:
         return "interrupted"
+
+
+@app.task(name="sleeps_with_own_handler")
+def sleeps_with_own_handler(number):
+    signal.signal(number, lambda *_: None)
+    return sleeps.run("own handler")
+
+
+@app.task(name="handles_a_signal_on_a_loop")
+def handles_a_signal_on_a_loop():
+    async def add_handler():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, print)
+
+    wakeup_descriptor = signal.set_wakeup_fd(-1)  # trio warns unless it is free
+    asyncio.run(add_handler())
+    return wakeup_descriptor
+
+
+@app.task(name="reads_a_silent_socket")
+def reads_a_silent_socket():
+    near, _far = socket.socketpair()
+    note("reads")
+    near.recv(1)
 
 
 @app.task(name="cleans_up")
