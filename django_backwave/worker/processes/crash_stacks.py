@@ -2,20 +2,22 @@
 
 Some runtimes, such as the JVM, Go and V8, cause faults on purpose and handle them. ``faulthandler`` would
 turn the first of those into a crash, so it must never replace their signal handlers. It can only take all of
-its signals or none.
+its signals or none. Other handlers lose nothing, because it passes each signal on to them.
 """
 
 import faulthandler
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from django_backwave import system
+from django_backwave.worker.processes.signals import has_native_handler
 
 
 def write_crash_stacks_to(descriptor: int) -> None:
     """Enable ``faulthandler``, unless a library handles faults. If it is enabled, change only its file."""
-    if faulthandler.is_enabled() or all(map(system.has_default_action, system.CRASH_SIGNALS)):
+    if faulthandler.is_enabled() or not _library_handles_faults():
         faulthandler.enable(descriptor, all_threads=False)
 
 
@@ -36,6 +38,10 @@ def printing_crash_stacks() -> Iterator[None]:
         # also passes real crashes on to ``faulthandler``, which must then still be enabled.
         if _crash_signal_handlers() == handlers:
             faulthandler.disable()
+
+
+def _library_handles_faults() -> bool:
+    return any(has_native_handler(number) for number in system.CRASH_SIGNALS if number != signal.SIGABRT)
 
 
 def _crash_signal_handlers() -> list[int]:

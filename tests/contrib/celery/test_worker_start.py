@@ -28,6 +28,15 @@ def test_solo_runs_tasks_in_the_main_thread_and_clears_their_signals(tasks):
     assert not process.lines_with("action=template_started") + process.lines_with("action=runner_started")
 
 
+def test_solo_leaves_the_wakeup_descriptor_to_tasks_and_answers_sigusr1(tasks):
+    with worker("-P", "solo") as process:
+        assert wait_for_result(tasks.handles_a_signal_on_a_loop.delay()) == -1
+        tasks.reads_a_silent_socket.delay()
+        wait_until(lambda: "reads" in read_journal(tasks.JOURNAL))
+
+        wait_until(lambda: process.send(signal.SIGUSR1) or process.lines_with("near.recv(1)"), what=process)
+
+
 def test_solo_keeps_its_main_thread_free_of_what_receivers_of_a_task_leave(tasks, tmp_path):
     module = "tests.worker.tenant_tasks"
 
