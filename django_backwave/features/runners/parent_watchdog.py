@@ -7,6 +7,7 @@ import faulthandler
 import signal
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from django_backwave import system
@@ -34,6 +35,7 @@ class ParentWatchdog:
         self._life = ProcessWatch(self._worker) if is_fork else None
         self._page = SharedPage(inherited.page)
         self._handler_thread = threading.get_ident()
+        self.stack_of_slot_thread: Callable[[], str] = str  # shows the handler's ``sync_to_async`` call
         self.switch: StopSwitch | None = None  # the stop switch of the running attempt
 
     def start(self) -> None:
@@ -60,6 +62,8 @@ class ParentWatchdog:
             keepalives.shut_down_unresponsive_sockets()
             if self._page.is_stack_requested:
                 with suppress(Exception):  # this thread must outlive any error
-                    self._page.write_stack(stack_of_thread(self._handler_thread))
+                    self._page.write_stack(
+                        stack_of_thread(self._handler_thread) + self.stack_of_slot_thread()
+                    )
             time.sleep(CHECK_INTERVAL_SECONDS)
         system.kill_self_and_subprocesses()

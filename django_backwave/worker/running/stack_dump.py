@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import threading
 import traceback
 from collections import Counter
 from collections.abc import Iterable
@@ -20,7 +21,11 @@ def stack_of_thread(thread: int) -> str:
     """Format a thread's stack like a traceback, starting at the handler. Local variables are not shown."""
     if (innermost := sys._current_frames().get(thread)) is None:
         return ""
-    return _format_frames(list(traceback.walk_stack(innermost))[::-1])
+    frames = list(traceback.walk_stack(innermost))[::-1]
+    if thread == threading.main_thread().ident:  # as in a runner; it begins with the frames of manage.py
+        slot_frames = dropwhile(lambda each: not _module_of(each[0]).startswith(f"{__package__}."), frames)
+        frames = list(slot_frames) or frames
+    return _format_frames(frames)
 
 
 def stack_of_task(task: asyncio.Task[Any]) -> str:
@@ -46,9 +51,7 @@ def as_log_suffix(stack: str) -> str:
 
 
 def _format_frames(frames: list[tuple[FrameType, int]]) -> str:
-    # A main thread, as in a runner, begins with the frames of manage.py.
-    slot_frames = dropwhile(lambda each: not _module_of(each[0]).startswith(f"{__package__}."), frames)
-    handlers_frames = list(dropwhile(lambda each: _is_worker_frame(each[0]), list(slot_frames) or frames))
+    handlers_frames = list(dropwhile(lambda each: _is_worker_frame(each[0]), frames))
     lines = traceback.StackSummary.extract(handlers_frames or frames).format()
     return to_storable_text("".join(lines))[-MAX_TRACEBACK_LENGTH:]
 
@@ -59,4 +62,4 @@ def _module_of(frame: FrameType) -> str:
 
 def _is_worker_frame(frame: FrameType) -> bool:
     module = _module_of(frame)
-    return module == "threading" or module.startswith(("django_backwave.", "asyncio."))
+    return module == "threading" or module.startswith(("django_backwave.", "asyncio.", "concurrent."))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import sys
 
@@ -28,6 +29,8 @@ pytestmark = [
 JOBS = """
 import asyncio, ctypes, logging, os, pathlib, resource, signal, threading, time
 
+from asgiref.sync import sync_to_async
+
 from django_backwave import job
 
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -41,6 +44,11 @@ def handle_faults_in_c():
 
 @job
 def crash():
+    ctypes.string_at(0)
+
+
+@job(process=True)
+def crash_in_a_runner():
     ctypes.string_at(0)
 
 
@@ -71,11 +79,37 @@ async def block_the_loop(card):
     time.sleep(3600)
 
 
+def slow_query():
+    time.sleep(3600)
+
+
+@job
+async def query_on_the_loop():
+    await sync_to_async(slow_query)()
+
+
+@job
+def query_in_a_thread():
+    asyncio.run(sync_to_async(slow_query)())
+
+
+@job(process=True)
+def query_in_a_runner():
+    asyncio.run(sync_to_async(slow_query)())
+
+
+@job(process=True)
+def hold_the_gil():
+    print("holds the GIL", flush=True)
+    ctypes.PyDLL(None).open(b"fifo", os.O_RDONLY)
+
+
 @job
 def signal_a_fork():
+    in_worker = signal.getsignal(signal.SIGUSR1)
     if not (pid := os.fork()):
         signal.raise_signal(signal.SIGUSR1)
-        os._exit(signal.set_wakeup_fd(-1) != -1)
+        os._exit(signal.getsignal(signal.SIGUSR1) is in_worker)
     return os.waitpid(pid, 0)[1]
 
 
@@ -84,6 +118,16 @@ class HangingHandler(logging.Handler):
         if "outcome=" in record.getMessage():
             pathlib.Path("hangs").touch()
             threading.Event().wait()
+"""
+
+ABORT_HANDLER_IN_C = "libc = ctypes.CDLL(None); libc.signal(signal.SIGABRT, libc.getpid)"
+
+#: Makes the worker wait for a runner's stack without end, and a runner say when it has answered.
+REPORT_RUNNERS_ANSWERS = """
+from django_backwave.features.runners import runner, shared_memory
+
+runner.LIVE_STACK_TIMEOUT_SECONDS = 3600
+shared_memory.SharedPage.write_stack = lambda *_: print("runner answers", flush=True)
 """
 
 #: Runs a worker inside a program that goes on, and prints what the worker has left behind.
@@ -98,7 +142,8 @@ from django_backwave import system
 
 def state():
     numbers = (*system.CRASH_SIGNALS, signal.SIGUSR1)
-    return [faulthandler.is_enabled(), signal.set_wakeup_fd(-1), *map(system.signal_handler_address, numbers)]
+    handlers = [(signal.getsignal(each), system.signal_handler_address(each)) for each in numbers]
+    return faulthandler.is_enabled(), handlers
 
 
 django.setup()
@@ -189,8 +234,27 @@ def test_projects_own_faulthandler_file_gets_the_crash(tmp_path):
     assert "in crash" in (tmp_path / "crash").read_text()
 
 
-def test_call_command_restores_the_signals(tmp_path):
-    (project := make_project(tmp_path)).write("manage.py", CALL_COMMAND)
+@pytest.mark.parametrize(
+    "handler",
+    ["signal.signal(signal.SIGABRT, print)", "signal.signal(signal.SIGFPE, print)", ABORT_HANDLER_IN_C],
+    ids=["abort", "fault", "abort in C"],
+)
+def test_crash_stack_survives_a_handler_that_needs_no_protection(tmp_path, handler):
+    in_runner = enqueue_in_shop("crash_in_a_runner", max_attempts=1)
+    with make_project(tmp_path, at_import=handler).manage("backwave_worker", "--poll", "0.1") as process:
+        wait_for_state(in_runner, JobState.DEAD_LETTERED)
+        assert "in crash_in_a_runner" in Attempt.objects.get().traceback
+
+        enqueue_in_shop("crash")
+        process.wait_for("shop/jobs.py", "in crash")
+
+
+@pytest.mark.parametrize("handler", ["signal.SIG_DFL", "print"])
+def test_call_command_restores_the_signals(tmp_path, handler):
+    program = CALL_COMMAND.replace(
+        "django.setup()", f"django.setup(); signal.signal(signal.SIGUSR1, {handler})"
+    )
+    (project := make_project(tmp_path)).write("manage.py", program)
     with project.manage() as process:
         process.wait_for("is_restored true")
 
@@ -241,6 +305,27 @@ def test_sigusr1_shows_an_async_jobs_tasks_and_a_blocked_loop_without_values(tmp
         assert not process.lines_with("private-card")
 
 
+@pytest.mark.parametrize("handler", ["query_on_the_loop", "query_in_a_thread", "query_in_a_runner"])
+def test_sigusr1_shows_the_call_under_sync_to_async(tmp_path, handler):
+    enqueue_in_shop(handler)
+    with make_project(tmp_path).manage("backwave_worker") as process:
+        request_stacks_until(process, f"in {handler}", "Its sync_to_async() call", "in slow_query")
+
+
+def test_stuck_runner_does_not_delay_the_request_to_the_next(tmp_path):
+    os.mkfifo(tmp_path / "fifo")
+    enqueue_in_shop("hold_the_gil")
+    project = make_project(tmp_path, at_import=REPORT_RUNNERS_ANSWERS)
+    with project.manage("backwave_worker", "--poll", "0.1", "--concurrency", "2") as process:
+        process.wait_for("holds the GIL")
+        try:
+            start_blocking_job(tmp_path / "held", "wait_for_go_file_in_a_runner")
+            process.send(signal.SIGUSR1)
+            process.wait_for("runner answers")
+        finally:
+            (tmp_path / "fifo").write_bytes(b"")
+
+
 def test_sigusr1_is_answered_while_a_log_handler_hangs_the_reporter(tmp_path):
     enqueue_in_shop("gather_payments", "card")
     enqueue("fail", "boom")
@@ -275,12 +360,8 @@ def test_sigusr1_is_answered_through_a_supervisor_that_is_stopping(tmp_path):
             ["reopened", "action=running_jobs"],
         ),
         ("import faulthandler; faulthandler.register(signal.SIGUSR1)", ["most recent call first"]),
-        (
-            "import faulthandler; faulthandler.register(signal.SIGUSR1, chain=True)",
-            ["most recent call first", "action=running_jobs"],
-        ),
     ],
-    ids=["python", "faulthandler", "chained"],
+    ids=["python", "faulthandler"],
 )
 def test_projects_own_sigusr1_handler_keeps_working(tmp_path, code, outputs):
     with make_project(tmp_path, at_import=code).manage("backwave_worker") as process:
