@@ -181,7 +181,7 @@ def test_a_conflict_in_a_block_that_must_not_start_again_is_a_failure(other):
 
 def test_a_loop_that_advances_may_conflict_any_number_of_times(other, monkeypatch):
     monkeypatch.setattr(project_level, "MAX_FREE_CONFLICTS", 1)
-    Account.objects.bulk_create([Account(cents=0) for _ in range(3)])
+    Group.objects.bulk_create([Group(name=f"group {number}") for number in range(3)])
     Entry.objects.create(key="shared")
 
     def conflict_once_for_each_row():
