@@ -311,6 +311,7 @@ def handles_a_signal_on_a_loop():
 @app.task(name="reads_a_silent_socket")
 def reads_a_silent_socket():
     near, _far = socket.socketpair()
+    near.settimeout(600)
     note("reads")
     near.recv(1)
 

@@ -113,6 +113,22 @@ def signal_a_fork():
     return os.waitpid(pid, 0)[1]
 
 
+@job
+def read_in_c_in_a_signalled_fork():
+    if not (pid := os.fork()):
+        reader, writer = os.pipe()
+
+        def signal_and_write():
+            for _ in range(20):
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+                threading.Event().wait(0.01)
+            os.write(writer, b"ok")
+
+        threading.Thread(target=signal_and_write).start()
+        os._exit(ctypes.CDLL(None).read(reader, ctypes.create_string_buffer(2), 2) != 2)
+    return os.waitpid(pid, 0)[1]
+
+
 class HangingHandler(logging.Handler):
     def emit(self, record):
         if "outcome=" in record.getMessage():
@@ -368,8 +384,9 @@ def test_projects_own_sigusr1_handler_keeps_working(tmp_path, code, outputs):
         request_stacks_until(process, *outputs)  # faulthandler prints nothing in a thread that is starting
 
 
-def test_sigusr1_to_a_fork_does_not_reach_the_worker(tmp_path):
-    job = enqueue_in_shop("signal_a_fork")
+@pytest.mark.parametrize("name", ["signal_a_fork", "read_in_c_in_a_signalled_fork"])
+def test_sigusr1_to_a_fork_disturbs_neither_it_nor_the_worker(tmp_path, name):
+    job = enqueue_in_shop(name)
     with make_project(tmp_path).manage("backwave_worker", "--drain") as process:
         assert wait_for_exit_code(process) == 0
 
