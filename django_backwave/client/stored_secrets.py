@@ -5,7 +5,6 @@ from typing import Any
 from django_backwave.base.secret import Secret
 from django_backwave.client import discovery, registry
 from django_backwave.client.arguments.secret_search import (
-    SecretSearch,
     call_may_have_secret,
     declares_secret,
 )
@@ -29,13 +28,13 @@ def mask_plain_secrets(name: str, stored: Any) -> Any:
                 return stored if masked == [args, kwargs] else Call(masked[0], masked[1], True).to_payload()
     except InvalidArguments, RecursionError:
         pass
-    return SECRET_PLACEHOLDER if takes_secret(name) else stored
+    return SECRET_PLACEHOLDER
 
 
-def takes_secret(name: str) -> bool:
-    """Whether the handler of a job name is known to have a ``Secret`` in its annotations."""
+def may_take_secret(name: str) -> bool:
+    """Whether the handler of a job name has a ``Secret`` in its annotations, or a name that may be one."""
     task = _find_task(name)
-    return task is not None and declares_secret[task.func, task.types] is SecretSearch.FOUND
+    return task is not None and bool(declares_secret[task.func, task.types])
 
 
 def _find_task(name: str) -> BackWaveTask | None:

@@ -19,7 +19,7 @@ from django_backwave.admin.common.links import admin_url, link_or_text
 from django_backwave.client import discovery
 from django_backwave.client.arguments.display import format_value, join_celery_reprs
 from django_backwave.client.arguments.type_tags import TYPED, unescape_payload
-from django_backwave.client.stored_secrets import mask_plain_secrets, takes_secret
+from django_backwave.client.stored_secrets import mask_plain_secrets, may_take_secret
 from django_backwave.core import celery
 from django_backwave.core.limiting.limits import limit_of
 from django_backwave.core.states import (
@@ -170,9 +170,9 @@ def format_arguments(job_name: str, payload: str, *, is_celery: bool = False) ->
         named = (f"{name}={_format_truncated_argument(value)}" for name, value in call["kwargs"].items())
         return _to_single_line(", ".join([*map(_format_truncated_argument, call["args"]), *named]))
     except AttributeError, KeyError, RecursionError, TypeError, ValueError:
-        if payload and takes_secret(job_name):  # a secret can't be located in a truncated payload
-            return "…"
         text = payload.removeprefix('{"args":[').removeprefix('],"kwargs":{')
+        if text and may_take_secret(job_name):  # in a truncated payload, any string may be the secret
+            return _to_single_line(text.partition('"')[0] + "…")
         return _to_single_line(text.removeprefix(f'],"kwargs":["{TYPED}",{{'))
 
 
