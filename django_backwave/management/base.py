@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from django_backwave.management import streams
-from django_backwave.management.keywords import parse_keywords
+from django_backwave.management.keywords import copy_choices, parse_keywords
 
 
 class BackWaveCommand(BaseCommand):
@@ -56,7 +56,8 @@ class BackWaveCommand(BaseCommand):
         A project's subclass keeps its own options and defaults as they are: its parsers may not accept their
         own results, and a list that it has as a default would be extended.
         """
-        default_of = self.create_parser("", "").get_default
+        parser = self.create_parser("", "")
+        default_of = parser.get_default
         given = {
             dest: value
             for dest, value in options.items()
@@ -65,7 +66,9 @@ class BackWaveCommand(BaseCommand):
         own_class = next(
             each for each in type(self).__mro__ if each.__module__.startswith("django_backwave.")
         )
-        return parse_keywords(own_class().create_parser("", ""), given, filters=self.filter_options)
+        own_parser = own_class().create_parser("", "")
+        copy_choices(parser, own_parser)  # a subclass may have added an action
+        return parse_keywords(own_parser, given, filters=self.filter_options)
 
     def execute_parsed(self, *args: Any, **options: Any) -> str | None:
         """Run the system checks, and then ``handle``."""

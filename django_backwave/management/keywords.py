@@ -58,6 +58,13 @@ def _normalize(value: object, action: Action) -> Any:
     return list(value) if isinstance(value, Iterable) else value
 
 
+def copy_choices(source: ArgumentParser, target: ArgumentParser) -> None:
+    """Let the options of ``target`` accept the choices that the same options have in ``source``."""
+    choices_by_dest = {action.dest: action.choices for action in source._actions}
+    for action in target._actions:
+        action.choices = choices_by_dest.get(action.dest)
+
+
 def _takes_several(action: Action) -> bool:
     return isinstance(action, _AppendAction) or action.nargs == "*"
 

@@ -242,6 +242,23 @@ def test_an_option_of_a_subclass_is_parsed_once(name, declaration, arguments, ex
     assert options_from_command(command, *required_arguments(name), *arguments)["own"] == expected
 
 
+def test_a_subclass_can_add_an_action():
+    def add_action(parser):
+        next(each for each in parser._actions if each.dest == "action").choices.append("stats")
+
+    assert options_from_command(subclass_command("backwave_jobs", add_action), "stats")["action"] == "stats"
+
+
+@pytest.mark.django_db
+def test_an_empty_alias_clears_no_database():
+    job = ready_job()
+
+    with pytest.raises(CommandError, match="--database is empty"):
+        call_command("backwave_clear_copy", interactive=False, databases="")
+
+    assert Job.objects.get(pk=job.pk).state == JobState.READY
+
+
 def test_a_subclass_gets_its_own_keyword_unchanged_and_ours_parsed():
     command = subclass_command("backwave_worker", lambda parser: parser.add_argument("--own"))
 

@@ -358,7 +358,7 @@ def test_run_now_says_that_it_ends_the_sleep_of_a_requeued_job(requeued_sleeper)
 
     text = run_jobs_command("run-now", "--name", flow.job_name, "--noinput")[1]
 
-    assert "1 sleeping, due" in text
+    assert f"1 sleeping, due {until:%Y-%m-%d %H:%M:%S} UTC" in text
     assert Mark.objects.get().until < until
 
 

@@ -77,8 +77,12 @@ def is_sleeping(now: datetime) -> Q:
     Such a job needn't be suspended. After a requeue it is due, and may fail or wait for a limit before its
     handler reaches the sleep again.
     """
+    return Q(Exists(_unfinished_sleeps(now)), state__in=sorted(PENDING))
+
+
+def _unfinished_sleeps(now: datetime) -> QuerySet[Mark]:
     sleeps = Mark.objects.filter(job_id=OuterRef("pk"), kind=StepKind.SLEEP, done_at=None)
-    return Q(Exists(sleeps.exclude(until__lte=now)), state__in=sorted(PENDING))
+    return sleeps.exclude(until__lte=now)
 
 
 def detailed_phase_expression(now: datetime) -> Case:
@@ -124,11 +128,15 @@ def phases_by_id(ids: Collection[UUID], *, using: str, now: datetime | None = No
 
 
 def due_times_by_phase(ids: Collection[UUID], *, using: str) -> DueTimesByPhase:
-    """Group these jobs' due times by their entry of ``DETAILED_PHASES``, or None if they have none."""
+    """Group these jobs' due times by their entry of ``DETAILED_PHASES``, or None if they have none.
+
+    A sleeping job counts as due at the end of its sleep.
+    """
     found: DueTimesByPhase = {}
-    phase_expression = detailed_phase_expression(clock.read(using))
+    now = clock.read(using)
+    due_time = Coalesce(Subquery(_unfinished_sleeps(now).order_by("-until").values("until")[:1]), "due_at")
     for batch in batched(ids, queries.BATCH_SIZE):
-        rows = queries.jobs_by_id(batch, using).values_list("pk", phase_expression, "due_at")
+        rows = queries.jobs_by_id(batch, using).values_list("pk", detailed_phase_expression(now), due_time)
         for pk, phase, due_at in rows:
             found.setdefault(phase, {})[pk] = to_utc(due_at)
     return found
