@@ -10,14 +10,8 @@ from django_backwave.management import streams
 from django_backwave.management.keywords import copy_choices, parse_keywords
 
 
-class BackWaveCommand(BaseCommand):
-    """The base of all commands. A subclass overrides ``execute_parsed`` in place of ``execute``."""
-
-    #: Whether the command was started from a shell, so that it may handle signals and end the process.
-    owns_process = False
-    verbosity = 1
-    #: The options that narrow a change, so that it takes more jobs without them.
-    filter_options: tuple[str, ...] = ()
+class EscapingCommand(BaseCommand):
+    """Escapes each character that the output's encoding lacks, and survives a closed pipe."""
 
     def __init__(self, stdout: Any = None, stderr: Any = None, *args: Any, **kwargs: Any) -> None:
         stdout = stdout or streams.PipeTolerantStream(sys.stdout)
@@ -26,7 +20,6 @@ class BackWaveCommand(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Turn on escaping for the whole process, including ``--help`` and whatever handlers print."""
-        self.owns_process = True
         streams.escape_unencodable(sys.stdout)
         try:
             super().run_from_argv(argv)
@@ -40,15 +33,39 @@ class BackWaveCommand(BaseCommand):
         streams.discard_output_for_closed_pipes()
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Parse the keywords of a ``call_command``, and escape in the caller's streams while it runs."""
-        if not self.owns_process:
-            options = options | self._parse_own_keywords(options)
-        self.verbosity = options["verbosity"]
+        """Turn on escaping for the duration of a ``call_command``, and then restore the caller's streams."""
         with (
             streams.escaping_unencodable(options.get("stdout") or sys.stdout),
             streams.escaping_unencodable(options.get("stderr")),
         ):
-            return self.execute_parsed(*args, **options)
+            return super().execute(*args, **options)
+
+    @property
+    def prints_utf8(self) -> bool:
+        """Whether the output is UTF-8. If not, JSON must be pure ASCII, because its readers expect UTF-8."""
+        return codecs.lookup(getattr(self.stdout, "encoding", None) or "utf-8").name == "utf-8"
+
+
+class BackWaveCommand(EscapingCommand):
+    """The base of the package's commands. A subclass overrides ``execute_parsed`` in place of ``execute``."""
+
+    #: Whether the command was started from a shell, so that it may handle signals and end the process.
+    owns_process = False
+    verbosity = 1
+    #: The options that narrow a change, so that it takes more jobs without them.
+    filter_options: tuple[str, ...] = ()
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Record that the command was started from a shell."""
+        self.owns_process = True
+        super().run_from_argv(argv)
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        """Parse the keywords of a ``call_command``, and execute the command."""
+        if not self.owns_process:
+            options = options | self._parse_own_keywords(options)
+        self.verbosity = options["verbosity"]
+        return self.execute_parsed(*args, **options)
 
     def _parse_own_keywords(self, options: dict[str, Any]) -> dict[str, Any]:
         """Parse the options that this package declares, unless they have their defaults.
@@ -78,11 +95,6 @@ class BackWaveCommand(BaseCommand):
         """Print what needs nobody's attention. ``--verbosity 0`` leaves it out, as cron would mail it."""
         if self.verbosity:
             self.stdout.write(text)
-
-    @property
-    def prints_utf8(self) -> bool:
-        """Whether stdout is UTF-8, so that JSON output may contain non-ASCII characters."""
-        return codecs.lookup(getattr(self.stdout, "encoding", None) or "utf-8").name == "utf-8"
 
 
 class ExitCodeCommand(BackWaveCommand):
