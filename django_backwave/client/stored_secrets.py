@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from django_backwave.base.secret import Secret
 from django_backwave.client import discovery, registry
 from django_backwave.client.arguments.secret_search import (
     call_may_have_secret,
@@ -53,6 +52,8 @@ def _mask_call(task: BackWaveTask, args: list[Any], kwargs: dict[str, Any]) -> l
 
 
 def _replace_secrets(value: Any) -> Any:
+    from django_backwave.base.secret import Secret  # a project without secrets never loads it
+
     if type(value) is Secret:
         return Tagged({SECRET_TAG: "masked"})
     if isinstance(value, dict):
