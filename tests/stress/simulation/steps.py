@@ -111,7 +111,7 @@ class StepError(Exception):
 class Handler:
     """One attempt of a job with steps, and what `StepDispatcher` needs of an `Execution`."""
 
-    using, is_committed, has_recorded_step = ALIAS, False, False
+    using, is_committed, has_recorded_step, shared_permit = ALIAS, False, False, None
 
     def __init__(self, process, execution, *, call, end, stopped):
         """``call`` makes a store call, ``end`` takes the outcome, ``stopped`` returns that of a stop."""
