@@ -7,7 +7,6 @@ import os
 import re
 import secrets
 import signal
-import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -17,7 +16,7 @@ from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 from django.conf import settings
-from django.db import DatabaseError, connection
+from django.db import DatabaseError, connection, transaction
 from django.test.utils import setup_test_environment, teardown_test_environment
 from shop.jobs import nightly
 
@@ -82,14 +81,16 @@ class WorkerProcess:
         self._process.wait()
 
     def freeze(self) -> None:
-        """Suspend the worker with SIGSTOP, like a long pause of its machine."""
+        """Suspend the worker with SIGSTOP, like a long pause of its machine.
+
+        A worker that stopped with SQLite's write lock would block all others. Its threads run on for a moment
+        after the signal, so this process holds the lock until the last of them has stopped.
+        """
         self._frozen = True
-        while True:
+        with transaction.atomic():  # the shop's transactions take that lock at BEGIN
             self._process.send_signal(signal.SIGSTOP)
-            if _database_is_writable():
-                return
-            # The worker holds SQLite's write lock, which would block all others. Resume it and try again.
-            self._process.send_signal(signal.SIGCONT)
+            if self.exit_code is None:
+                os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def thaw(self) -> None:
         """Resume the frozen worker."""
@@ -210,18 +211,3 @@ def _temporary_database(folder: Path) -> Iterator[None]:
         connection.close()
         if not on_sqlite:
             connection.creation.destroy_test_db(before, verbosity=0)
-
-
-def _database_is_writable() -> bool:
-    """Return whether SQLite's write lock is free. Other databases have no global write lock."""
-    if connection.vendor != "sqlite":
-        return True
-    probe = sqlite3.connect(connection.settings_dict["NAME"], timeout=1.0, isolation_level=None)
-    try:
-        probe.execute("BEGIN IMMEDIATE")
-        probe.execute("ROLLBACK")
-    except sqlite3.OperationalError:
-        return False
-    finally:
-        probe.close()
-    return True

@@ -112,6 +112,44 @@ def test_demo_summary_detects_each_injected_fault(fault: str) -> None:
     assert all(complaint in line for line in refusals)
 
 
+FREEZES = """
+import os, django; django.setup()
+from django.db import transaction
+from django_backwave.models import Attempt
+from harness.processes import Workers, isolated_environment
+from shop.jobs import tell_buyers
+
+# On a shared core the worker's threads stop late, as on a busy machine.
+if hasattr(os, "sched_setaffinity"):
+    os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+
+with isolated_environment() as folder:
+    workers = Workers(folder)
+    try:
+        worker = workers.start("busy", "--queue", "prices", "--poll", "0.1")
+        for _ in range(20):
+            attempts = Attempt.objects.count()
+            with transaction.atomic():
+                for _ in range(50):
+                    tell_buyers.enqueue("north")
+            workers.wait_until("the worker writes", lambda: Attempt.objects.count() > attempts)
+            worker.freeze()
+            has_stopped = os.waitid(os.P_PID, worker.pid, os.WSTOPPED | os.WNOHANG)
+            assert has_stopped, "a thread still runs, and can take the lock"
+            tell_buyers.enqueue("south")  # needs the lock
+            worker.thaw()
+    finally:
+        workers.kill_all()
+"""
+
+
+@pytest.mark.only_on("sqlite")
+def test_a_frozen_worker_never_keeps_sqlites_write_lock() -> None:
+    done = run_python("-c", FREEZES)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_a_folder_that_is_there_is_not_overwritten(tmp_path: Path) -> None:
     done = run_python("example_project/manage.py", "demo", "--keep", str(tmp_path))
 
