@@ -11,26 +11,17 @@ from django_backwave.management.keywords import copy_choices, parse_keywords
 
 
 class EscapingCommand(BaseCommand):
-    """Escapes each character that the output's encoding lacks, and survives a closed pipe."""
-
-    def __init__(self, stdout: Any = None, stderr: Any = None, *args: Any, **kwargs: Any) -> None:
-        stdout = stdout or streams.PipeTolerantStream(sys.stdout)
-        stderr = stderr or streams.PipeTolerantStream(sys.stderr)
-        super().__init__(stdout, stderr, *args, **kwargs)
+    """Escapes each character that the output's encoding lacks, as Python does on standard error."""
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Turn on escaping for the whole process, including ``--help`` and whatever handlers print."""
         streams.escape_unencodable(sys.stdout)
-        try:
-            super().run_from_argv(argv)
-        finally:
-            streams.discard_output_for_closed_pipes()
+        super().run_from_argv(argv)
 
     def print_help(self, prog_name: str, subcommand: str) -> None:
         """Print the text for ``manage.py help``."""
         with streams.escaping_unencodable(sys.stdout):
             super().print_help(prog_name, subcommand)
-        streams.discard_output_for_closed_pipes()
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Turn on escaping for the duration of a ``call_command``, and then restore the caller's streams."""
@@ -47,7 +38,10 @@ class EscapingCommand(BaseCommand):
 
 
 class BackWaveCommand(EscapingCommand):
-    """The base of the package's commands. A subclass overrides ``execute_parsed`` in place of ``execute``."""
+    """The base of the package's commands, which finish their work even if the reader of their pipe has gone.
+
+    A subclass overrides ``execute_parsed`` in place of ``execute``.
+    """
 
     #: Whether the command was started from a shell, so that it may handle signals and end the process.
     owns_process = False
@@ -55,10 +49,23 @@ class BackWaveCommand(EscapingCommand):
     #: The options that narrow a change, so that it takes more jobs without them.
     filter_options: tuple[str, ...] = ()
 
+    def __init__(self, stdout: Any = None, stderr: Any = None, *args: Any, **kwargs: Any) -> None:
+        stdout = stdout or streams.PipeTolerantStream(sys.stdout)
+        stderr = stderr or streams.PipeTolerantStream(sys.stderr)
+        super().__init__(stdout, stderr, *args, **kwargs)
+
     def run_from_argv(self, argv: list[str]) -> None:
         """Record that the command was started from a shell."""
         self.owns_process = True
-        super().run_from_argv(argv)
+        try:
+            super().run_from_argv(argv)
+        finally:
+            streams.discard_output_for_closed_pipes()
+
+    def print_help(self, prog_name: str, subcommand: str) -> None:
+        """Print the text for ``manage.py help``, whose reader may have gone too."""
+        super().print_help(prog_name, subcommand)
+        streams.discard_output_for_closed_pipes()
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Parse the keywords of a ``call_command``, and execute the command."""

@@ -1,9 +1,10 @@
 """Each command inside a transaction, in a pipe, and under cron."""
 
+import errno
 import os
 import subprocess
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, redirect_stdout, suppress
 from datetime import timedelta
 from io import StringIO
 
@@ -13,6 +14,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from django_backwave import JobState
+from django_backwave.management.base import EscapingCommand
 from django_backwave.management.jobs.options import _OPTIONS_BY_ACTION
 from django_backwave.models import Job
 from django_backwave.monitoring.doctor import server
@@ -152,6 +154,21 @@ class TestClosedPipe:
         )
 
         assert Job.objects.get().job_state is JobState.CANCELLED
+
+
+def test_projects_own_escaping_command_notices_a_closed_pipe():
+    """A command that prints without end has no other way to stop."""
+
+    class ClosedPipe(StringIO):
+        def write(self, text):
+            raise BrokenPipeError(errno.EPIPE, "Broken pipe")
+
+    class Follow(EscapingCommand):
+        def handle(self, **options):
+            self.stdout.write("tick")
+
+    with redirect_stdout(ClosedPipe()), pytest.raises(BrokenPipeError):
+        call_command(Follow())
 
 
 @pytest.mark.process
