@@ -12,6 +12,9 @@ LONG_TIMEOUTS = {
     "django_backwave.core.driver.held_attempts.TIMEOUT_GRACE": 600.0,
 }
 
+#: Only for handlers that ignore their timeout. On a busy machine, one that obeys can take longer than this.
+QUICK_TIMEOUT_GRACE = {"django_backwave.core.driver.held_attempts.TIMEOUT_GRACE": 0.7}
+
 SHORT_LIVED_CONNECTIONS = {
     "django_backwave.worker.database.connections.MAX_AGE_SECONDS": 0.3,
     "django_backwave.worker.database.connections.REPLACE_RETRY_SECONDS": 0.3,

@@ -21,7 +21,7 @@ import os
 from django.utils.module_loading import import_string
 
 from django_backwave.core import policy
-from django_backwave.core.driver import driver, held_attempts, maintenance_timer
+from django_backwave.core.driver import driver, maintenance_timer
 from tests.settings import *  # noqa: F403
 
 BACKWAVE = {
@@ -57,7 +57,6 @@ maintenance_timer.MAINTENANCE_TASKS[maintenance_timer.SWEEP] = maintenance_timer
 ]._replace(every=0.5)
 driver.MAX_HEARTBEAT_SECONDS = float(os.environ.get("BACKWAVE_TEST_BEAT_EVERY", "1"))
 driver.STOP_GRACE = float(os.environ.get("BACKWAVE_TEST_STOP_GRACE", driver.STOP_GRACE))
-held_attempts.TIMEOUT_GRACE = 0.7
 policy.MIN_UNROUTABLE_DELAY = 0.2
 
 if os.environ.get("BACKWAVE_TEST_REAL_GRACES") != "yes":

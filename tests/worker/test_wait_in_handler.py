@@ -10,6 +10,7 @@ from django_backwave.core.protocol import StopReason
 from django_backwave.store.operate.actions import cancel
 from django_backwave.store.operate.change_jobs import run_now
 from tests.support.processes import read_journal, wait_until
+from tests.worker.overrides import LONG_TIMEOUTS
 from tests.worker.support import enqueue, reload_job, wait_for_state, worker
 
 pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
@@ -55,7 +56,7 @@ def test_handler_that_has_noticed_its_cancel_may_wait_in_its_cleanup(journal, aw
 def test_timeout_ends_the_wait_and_frees_the_slot(journal, awaited):
     waiting = enqueue("wait_for_job", journal, str(awaited.pk), timeout_seconds=1, max_attempts=1)
 
-    with worker("--concurrency", "1"):
+    with worker("--concurrency", "1", overrides=LONG_TIMEOUTS):
         wait_until(lambda: read_journal(journal) == ["waiting", "stopped: TIMEOUT"])
         wait_for_state(enqueue("write_to_journal", journal, "next"), JobState.SUCCEEDED)
 

@@ -16,7 +16,7 @@ from tests.app.models import Entry
 from tests.support import processes
 from tests.support.factories import ready_job
 from tests.support.processes import read_journal, wait_until
-from tests.worker.overrides import LONG_TIMEOUTS, QUICK_WATCHDOG
+from tests.worker.overrides import LONG_TIMEOUTS, QUICK_TIMEOUT_GRACE, QUICK_WATCHDOG
 from tests.worker.support import (
     SETTINGS,
     BlockingJob,
@@ -43,7 +43,7 @@ SOON = Backoff(base=1, jitter=0)
 
 
 def worker(*arguments: str) -> Any:
-    return processes.worker(*arguments, **ENVIRONMENT)
+    return processes.worker(*arguments, overrides=QUICK_TIMEOUT_GRACE, **ENVIRONMENT)
 
 
 def worker_with_long_timeouts(*arguments: str) -> Any:
