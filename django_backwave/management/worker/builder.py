@@ -29,6 +29,7 @@ from django_backwave.management.database_check import (
 from django_backwave.management.long_running import validate_memory_limit
 from django_backwave.management.preload import preload_package
 from django_backwave.management.worker import celery_setup, databases, flags
+from django_backwave.management.worker.older_workers import refuse_older_workers
 from django_backwave.worker.processes import memory
 from django_backwave.worker.processes.child import (
     REPEATED_DRAIN_VARIABLE,
@@ -80,6 +81,7 @@ class WorkerBuilder:
             if options["reload"]:
                 wait_for_database(options["database"])
             using = self.retry_while_full(partial(require_worker_database, options["database"]))
+            self.retry_while_full(partial(refuse_older_workers, using))
         connections[using].close()
         return Supervisor(
             options["processes"] or 1,
@@ -103,6 +105,7 @@ class WorkerBuilder:
         name = new_name()
         with self._report_database_errors():
             using = self.retry_while_full(partial(require_worker_database, options["database"]))
+            self.retry_while_full(partial(refuse_older_workers, using))
             handlers_using = self.retry_while_full(partial(find_handler_database, using, name=name))
             served = self.retry_while_full(partial(resolve_queue_names, options["queues"], using))
             excluded = self.retry_while_full(partial(resolve_queue_names, options["excluded"], using))

@@ -10,7 +10,6 @@ from django_backwave.core.outcome import (
     NO_CONNECTION_CAUSE,
     NO_RUNNER_CAUSE,
     NOT_BEGUN_CAUSE,
-    OLDER_WORKER_CAUSE,
 )
 from django_backwave.core.policy import MAX_UNROUTABLE_DELAY
 from django_backwave.models import Job
@@ -25,7 +24,6 @@ MAX_QUEUE_PRIORITIES = 10_000
 
 _HANDED_BACK = Q(first_due_at__isnull=False) & (
     Q(cause__in=(NO_CONNECTION_CAUSE, BUSY_CAUSE))
-    | Q(cause__startswith=OLDER_WORKER_CAUSE)
     | Q(cause__startswith=NO_RUNNER_CAUSE)
     | Q(cause__startswith=NOT_BEGUN_CAUSE)
 )

@@ -11,7 +11,6 @@ from uuid import UUID
 from django.db import connections
 from django.db.models import Exists, OuterRef, Q
 
-from django_backwave import __version__
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import KEPT_ATTEMPTS
 from django_backwave.core.states import JobState
@@ -192,14 +191,12 @@ def live_workers(*, using: str, now: datetime | None = None) -> list[Worker]:
     return list(alive.order_by("-seen_at").readable()[:MAX_WORKERS])
 
 
-def find_worker_without_permits(*, using: str) -> str | None:
-    """Return the name of a live worker that ignores permits, if there is one."""
-    workers = Worker.objects.using(using).only("seen_at", "version").readable()
-    older = [each for each in workers.exclude(version=__version__) if each.ignores_permits]
-    if not older:
-        return None
+def live_workers_before_version_2(*, using: str) -> list[Worker]:
+    """Return the workers of versions 0.x and 1.x that have reported recently."""
     since = clock.add_seconds(clock.read(using), -MAX_SILENCE_SECONDS)
-    return min((each.name for each in older if to_utc(each.seen_at) > since), default=None)
+    is_older = Q(version__startswith="0.") | Q(version__startswith="1.")
+    older = Worker.objects.using(using).filter(is_older, seen_at__gt=since)
+    return list(older.only("seen_at", "version").order_by("name").readable())
 
 
 def live_consumers(at: datetime, *, using: str) -> list[Consumer]:

@@ -17,17 +17,15 @@ from django_backwave.core.latches import Parent
 from django_backwave.core.outcome import (
     DIED_OF_SIGNAL_MESSAGE,
     NO_RUNNER_CAUSE,
-    OLDER_WORKER_CAUSE,
     SHUTDOWN_CAUSE,
     SLOW_RUNNER_CAUSE,
-    Released,
     Snoozed,
     Unroutable,
 )
 from django_backwave.core.states import JobState
 from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.store import marks as steps
-from django_backwave.models import Job, Key, Worker
+from django_backwave.models import Job, Key
 from django_backwave.monitoring.reads import why as reading
 from django_backwave.store.database import clock
 from django_backwave.store.enqueue.enqueue import insert_child_jobs
@@ -160,18 +158,6 @@ def test_suggested_operation_makes_the_job_claimable(code):
     assert reason_codes(job) == ["any-moment"]
     [taken] = claim(job.queue, 1, worker=WORKER, lease=60, using="default", now=NOW)
     assert taken.job_id == job.pk
-
-
-def test_a_job_that_is_held_back_names_the_older_worker_until_that_is_upgraded():
-    job = job_after_attempt(Released(5.0, OLDER_WORKER_CAUSE + WORKER))
-    register_live_worker()
-    Worker.objects.update(version="1.2.0")
-
-    [reason] = [each for each in why_reasons(job) if each.code == "older-worker"]
-    assert reason.values["worker"] == Worker.objects.get().name
-
-    Worker.objects.update(version="2.0.0")
-    assert "older-worker" not in reason_codes(job)
 
 
 def test_every_code_is_tested():

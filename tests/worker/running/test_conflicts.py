@@ -1,4 +1,4 @@
-"""What becomes of atomic work that conflicts, whose success isn't copied, or that is held back."""
+"""What becomes of atomic work that conflicts, or whose success isn't copied."""
 
 import threading
 from contextlib import suppress
@@ -11,12 +11,11 @@ from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, connections, transaction
 from django.db.models import F
 
-from django_backwave import job, why
+from django_backwave import job
 from django_backwave.core.outcome import CONFLICT_CAUSE
 from django_backwave.core.states import JobState
-from django_backwave.models import Job, Latch, Mark, Worker
+from django_backwave.models import Job, Latch, Mark
 from django_backwave.store.database import failpoint
-from django_backwave.store.running.heartbeat import register_worker
 from django_backwave.testing import run_jobs
 from django_backwave.worker.running import project_level
 from tests.app.models import Account, Entry
@@ -129,49 +128,6 @@ class TestEachKind:
         run_jobs(raise_errors=False)
         assert Job.objects.get().state in (JobState.DEAD_LETTERED, JobState.SUCCEEDED)  # the step's is caught
         assert work.call_count == 6
-
-    def test_it_is_held_back_while_a_worker_of_an_earlier_release_lives(self, other, kind):
-        register_old_worker()
-
-        assert run(kind, deposit) == ["released"]
-
-        row = Job.objects.get()
-        assert (work.call_count, row.failures) == (0, 0)
-        assert "web1:7:abcd" in str(why(row.pk))
-
-
-def register_old_worker():
-    facts = {"host": "web1", "pid": 7, "queues": None, "names": [], "concurrency": 1}
-    register_worker(
-        name="web1:7:abcd", started_at=datetime.now(UTC), version="1.2.0", using="default", **facts
-    )
-
-
-def test_a_dead_worker_of_an_earlier_release_holds_nothing_back(other):
-    register_old_worker()
-    Worker.objects.update(seen_at=datetime(2000, 1, 1, tzinfo=UTC))
-
-    assert run("job", deposit) == ["succeeded"]
-
-
-def test_read_committed_work_is_not_held_back():
-    register_old_worker()
-
-    assert run("job", deposit) == ["succeeded"]
-
-
-def test_a_block_that_must_not_start_again_waits_for_the_earlier_worker(other, monkeypatch):
-    register_old_worker()
-    answers = []
-
-    def stop_old_worker(_):
-        answers.append(str(why(Job.objects.get().pk)))
-        Worker.objects.all().delete()
-
-    monkeypatch.setattr(project_level.time, "sleep", stop_old_worker)
-
-    assert run("block", deposit, max_attempts=1) == ["succeeded"]
-    assert "web1:7:abcd" in answers[0]
 
 
 def test_a_conflict_in_a_block_that_must_not_start_again_is_a_failure(other):
