@@ -61,7 +61,7 @@ def write_rows(clock):
         _fail_in_the_middle_of_a_key_list()
         _record_values_without_declared_types()
         _a_worker_dies_after_a_strict_commit(clock)
-        _a_worker_dies(clock, {"schedules": ["code:kept-hourly"], "limits": ["kept-crm"]})
+        _a_worker_dies(clock, {"schedules": ["code:kept-hourly"]})
         _a_deletion_and_a_replacement()
 
 

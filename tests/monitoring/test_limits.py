@@ -34,7 +34,7 @@ HOURS = 6 * 3600
 
 def six_hours_old(concurrency=10):
     Job.objects.update(due_at=now_plus(-HOURS), enqueued_at=now_plus(-2 * HOURS))
-    register_live_worker(names=NAMES, concurrency=concurrency, limits=[])
+    register_live_worker(names=NAMES, concurrency=concurrency)
 
 
 def tool_reports(client):
@@ -155,7 +155,7 @@ def test_stuck_tenant_is_reported_and_a_progressing_tenant_is_not(admin_client, 
     start_jobs()
     Job.objects.filter(state=JobState.RUNNING).update(started_at=clock.now, lease_expires_at=now_plus(HOURS))
     clock.advance(seconds=600)
-    register_live_worker(names=NAMES, concurrency=10, limits=[], now=clock.now)
+    register_live_worker(names=NAMES, concurrency=10, now=clock.now)
     progress = {"done": 1, "total": None, "message": "", "at": clock.now.isoformat()}
 
     Job.objects.filter(lane__endswith="a").update(progress=progress)
