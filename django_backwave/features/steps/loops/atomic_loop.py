@@ -6,7 +6,6 @@ from typing import Any
 from django_backwave.core.steps import StepRecord
 from django_backwave.features.steps.loop_position import RowKey
 from django_backwave.features.steps.loops.row_loop import RowLoop
-from django_backwave.features.steps.loops.single_rows import SingleRowReader
 from django_backwave.store.database import isolation
 
 #: How many keys are read in advance. A key bounds the query for its row, which could otherwise make the
@@ -19,7 +18,6 @@ class AtomicLoop(RowLoop):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._reader = SingleRowReader(self._pager)
         self._upcoming_keys: deque[RowKey] = deque()
 
     def _advance(self, step: StepRecord) -> StepRecord:
@@ -37,9 +35,9 @@ class AtomicLoop(RowLoop):
         upcoming = self._upcoming_keys[0]
         with isolation.reading_before_snapshot(self._pager.using):
             if after and self._pager.has_automatic_keys:
-                row = self._reader.read_first_between(after, upcoming)  # a row may have entered the filter
+                row = self._pager.read_first_between(after, upcoming)  # a row may have entered the filter
             else:
-                row = self._reader.read_by_key(upcoming)
+                row = self._pager.read_by_key(upcoming)
         key = upcoming if row is None else self._pager.key_of(row)
         if key == upcoming or not self._pager.has_automatic_keys:
             self._upcoming_keys.popleft()
