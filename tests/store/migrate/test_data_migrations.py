@@ -1,7 +1,6 @@
 """A project's data migration that enqueues before this app's migrations have run."""
 
 import sys
-import traceback
 from uuid import uuid4
 
 import pytest
@@ -10,7 +9,7 @@ from django.db import DatabaseError, connections
 from django.db.migrations.recorder import MigrationRecorder
 
 from django_backwave.models import Job, JobSequence
-from django_backwave.store.migrate import missing_tables
+from django_backwave.store.database.errors import is_missing_from_schema
 from tests.store.migrate.support import MIGRATION_NAMES, OLD_ALIAS, SQUASHED, database_at
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
@@ -68,38 +67,20 @@ def run_data_migration(tmp_path, monkeypatch, settings):
         settings.MIGRATION_MODULES = {"app": package}
         call_command("migrate", "app", database=OLD_ALIAS, verbosity=0, skip_checks=True, **options)
 
-    yield migrate
-    missing_tables.stop_explaining_errors(migrated="default")
-
-
-def format_exception_text(raised):
-    """Return the last lines of the traceback, where people look."""
-    return "".join(traceback.format_exception_only(raised.value))
+    return migrate
 
 
 @pytest.mark.parametrize("start", ["zero", MIGRATION_NAMES[0]], ids=["no table", "no column"])
-def test_missing_table_error_names_the_migration_dependency_to_add(run_data_migration, start):
-    dependency = ("django_backwave", MIGRATION_NAMES[-1])
+def test_data_migration_fails_until_it_depends_on_ours(run_data_migration, start):
     with database_at(start), pytest.raises(DatabaseError) as raised:
         run_data_migration(ENQUEUE)
-    assert 'add ("{}", "{}") to its dependencies'.format(*dependency) in format_exception_text(raised)
+    # On SQLite, Django raises a second error while it leaves the failed migration.
+    assert is_missing_from_schema(raised.value) or is_missing_from_schema(raised.value.__cause__)
 
     with database_at(start):
-        run_data_migration(ENQUEUE, [dependency])
+        run_data_migration(ENQUEUE, [("django_backwave", MIGRATION_NAMES[-1])])
 
         assert Job.objects.using(OLD_ALIAS).count() == 1
-        assert missing_tables._MissingTableExplainer not in map(type, connections[OLD_ALIAS].execute_wrappers)
-
-
-def test_a_migration_of_another_database_is_told_to_migrate_the_jobs_database_first():
-    missing_tables.start_explaining_errors(migrated="other")
-    try:
-        with pytest.raises(DatabaseError) as raised, connections["default"].cursor() as cursor:
-            cursor.execute("SELECT 1 FROM django_backwave_missing")
-    finally:
-        missing_tables.stop_explaining_errors(migrated="other")
-
-    assert "manage.py migrate django_backwave --database default" in format_exception_text(raised)
 
 
 def recorded_migrations():
@@ -151,10 +132,3 @@ def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(r
 
         assert connections[OLD_ALIAS].introspection.table_names() == ["django_migrations"]
         assert recorded_migrations() == [*MIGRATION_NAMES[:31], SQUASHED]
-
-
-def test_error_about_another_apps_table_gets_no_dependency_hint(run_data_migration):
-    with database_at("zero"), pytest.raises(DatabaseError) as raised:
-        run_data_migration('editor.execute("DELETE FROM shop_order")')
-
-    assert "to its dependencies" not in format_exception_text(raised)
