@@ -126,6 +126,8 @@ def _group_by_model(
 
 
 def _deleted_placeholder(reference: ModelReference, alias: str) -> Model:
+    """Return an instance whose other fields raise RowGone. A template would silence Django's own error."""
+
     def refresh_from_db(*_: Any, **__: Any) -> NoReturn:
         raise RowGone(
             f"{row._meta.label} with the primary key {short_repr(reference.pk)} was deleted after the job "
