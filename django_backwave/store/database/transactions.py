@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -27,12 +27,9 @@ from django_backwave.store.database.open_transactions import (
 )
 from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 
-if TYPE_CHECKING:
-    from django_backwave.client.prepared import PreparedEnqueue
-
 #: A function that builds the ``PreparedEnqueue`` objects of an enqueue. They are built lazily, because only
-#: an ``EnqueueOutcomeUnknown`` error needs them.
-type PreparedFactory = Callable[[], list[PreparedEnqueue]]
+#: an ``EnqueueOutcomeUnknown`` error needs them. Their class belongs to the client, so it isn't named here.
+type PreparedFactory = Callable[[], list[Any]]
 
 
 def set_disposition(error: BaseException, disposition: Disposition) -> None:
@@ -236,7 +233,7 @@ def _mark_committed(enqueues: list[TrackedEnqueue]) -> None:
         each.committed = True
 
 
-def outcome_unknown_error(prepared: list[PreparedEnqueue], using: str) -> EnqueueOutcomeUnknown:
+def outcome_unknown_error(prepared: list[Any], using: str) -> EnqueueOutcomeUnknown:
     """Build the error for enqueues that may or may not have been committed."""
     jobs = "1 job was" if len(prepared) == 1 else f"{len(prepared):,} jobs were"
     more = (
