@@ -1,8 +1,8 @@
 """Sends a runner several quick jobs together, which saves both processes a wakeup per job.
 
 A *batch* is a slot's attempt plus some prefetched attempts that the slot has reserved. The runner needs a
-permit to start each of these extra attempts (see ``batch_permits.py``). The slot's thread sleeps until the
-runner signals the end of the batch, or for ``RESERVATION_SECONDS``, and then revokes the remaining permits.
+ticket to start each of these extra attempts (see ``batch_tickets.py``). The slot's thread sleeps until the
+runner signals the end of the batch, or for ``RESERVATION_SECONDS``, and then revokes the remaining tickets.
 After that the runner can start nothing more, so only its last attempt is ever stopped or killed.
 """
 
@@ -28,15 +28,15 @@ def run_batch(slots: Slots, first: ParentExecution, runner: Runner, max_extra: f
     The report of the last attempt that ran is returned. The other reports go to ``slots.finished()``.
     """
     extra_attempts: list[ParentExecution] = []
-    permits = runner.permits
-    if permits is not None and first.can_batch:
+    tickets = runner.tickets
+    if tickets is not None and first.can_batch:
         extra_attempts = slots.reserve(
-            permits, max_count=max_extra, fits=partial(_can_join_batch, first, runner)
+            tickets, max_count=max_extra, fits=partial(_can_join_batch, first, runner)
         )
     death = first.send(runner, extra_attempts)
-    if permits is not None and extra_attempts:
-        permits.wait(0.0 if death else RESERVATION_SECONDS)
-        extra_attempts = slots.end_reservation(permits)
+    if tickets is not None and extra_attempts:
+        tickets.wait(0.0 if death else RESERVATION_SECONDS)
+        extra_attempts = slots.end_reservation(tickets)
     current = first
     while extra_attempts and not (death := death or current.read_attempt_messages(runner)):
         slots.finished(current.build_final_report())

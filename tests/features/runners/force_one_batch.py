@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 from django_backwave import Snooze, job
 from django_backwave.core.driver import driver, prefetch
-from django_backwave.features.runners import batch_permits, batches
+from django_backwave.features.runners import batch_tickets, batches
 from django_backwave.features.runners.parent_execution import ParentExecution
 from django_backwave.worker.running import slots
 from tests.app.models import Entry
@@ -24,7 +24,7 @@ prefetch.START_WITHIN_SECONDS = driver.MAX_PREFETCH_WAIT_SECONDS = 10_000.0
 slots.RESERVATION_DIVISOR = 1
 batches.RESERVATION_SECONDS = float(os.environ.get("BACKWAVE_TEST_BATCH_WITHIN", "600"))
 
-_send, _take, _submit = ParentExecution.send, batch_permits.take_start_permit, slots.Slots.submit
+_send, _take, _submit = ParentExecution.send, batch_tickets.take_start_ticket, slots.Slots.submit
 _may_follow = batches._can_join_batch
 
 
@@ -39,7 +39,7 @@ def _submit_and_record_job_ids(self, *executions):
         append_line(FOLDER / "submitted", str(each.job.job_id))
 
 
-def _take_permit_and_exit(descriptor):
+def _take_ticket_and_exit(descriptor):
     _take(descriptor)
     os._exit(4)
 
@@ -75,8 +75,8 @@ def perform_action(context, name, what=""):  # noqa: C901 - a flat table
             return None
         case "die":
             os._exit(3)
-        case "die with the next permit":
-            batch_permits.take_start_permit = _take_permit_and_exit
+        case "die with the next ticket":
+            batch_tickets.take_start_ticket = _take_ticket_and_exit
         case "nothing":
             return None
     return name

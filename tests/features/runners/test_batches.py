@@ -14,7 +14,7 @@ from django.db import transaction
 
 from django_backwave import operations
 from django_backwave.core.states import JobState
-from django_backwave.features.runners import batch_permits
+from django_backwave.features.runners import batch_tickets
 from django_backwave.models import Tag
 from tests.app.models import Entry
 from tests.features.runners.support import (
@@ -150,7 +150,7 @@ def test_runner_crash_fails_only_the_running_job_of_the_batch(tmp_path):
 @main_start_method("fork")
 def test_job_about_to_start_when_its_runner_crashes_is_released_without_a_failure(tmp_path):
     with batching_worker(tmp_path) as given:
-        a, b, c = given.batch(a="die with the next permit", b="", c="")
+        a, b, c = given.batch(a="die with the next ticket", b="", c="")
 
         assert "exited with code 4" in wait_for_attempt(a).message
         assert (wait_for_output(b), wait_for_output(c)) == ("b", "c")
@@ -217,13 +217,13 @@ def test_unstarted_jobs_of_a_batch_are_released_on_shutdown_or_pause(tmp_path, w
 @once
 @pytest.mark.parametrize("start_method", ["fresh"], indirect=True)  # it starts no runner
 def test_concurrent_take_and_take_back_consume_each_start_permit_once():
-    with socket.socket() as channel, closing(batch_permits.JobStartPermits(channel)) as given:
+    with socket.socket() as channel, closing(batch_tickets.JobStartTickets(channel)) as given:
         for _ in range(200):
             taken = []
             given.give(50)
             runner = threading.Thread(
                 target=taken.extend,
-                args=[iter(lambda: batch_permits.take_start_permit(given.descriptor), False)],
+                args=[iter(lambda: batch_tickets.take_start_ticket(given.descriptor), False)],
             )
             runner.start()
             back = given.take_back()

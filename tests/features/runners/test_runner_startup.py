@@ -51,7 +51,7 @@ class FakeRunner:
         self._machine, self._messages = machine, [messages.Ready()]
         self._hangs = machine.start == "hangs"
         self.has_ended = self.is_gone = machine.start == "fails"
-        self.page = self.channel = self.permits = self
+        self.page = self.channel = self.tickets = self
 
     def receive(self, _timeout=None):
         if self._hangs:

@@ -1,7 +1,7 @@
 """Decides whether a runner starts a job of its batch, or the worker takes that job back.
 
-For each job of a batch after the first, the worker writes one byte, a *permit*, to a socket. The runner reads
-a permit to start a job, and the worker reads the remaining permits to take jobs back. The kernel gives each
+For each job of a batch after the first, the worker writes one byte, a *ticket*, to a socket. The runner reads
+a ticket to start a job, and the worker reads the remaining tickets to take jobs back. The kernel gives each
 byte to only one reader, so no job is both started and taken back, even if one side is frozen or killed.
 """
 
@@ -14,10 +14,10 @@ from contextlib import suppress
 _MAX_READ_BYTES = 4096
 
 
-class JobStartPermits:
-    """The worker's side of the socket that holds one byte (a permit) per job that the runner may start.
+class JobStartTickets:
+    """The worker's side of the socket that holds one byte (a ticket) per job that the runner may start.
 
-    The runner inherits ``descriptor``, and reads the permits from it.
+    The runner inherits ``descriptor``, and reads the tickets from it.
     """
 
     def __init__(self, channel: socket.socket) -> None:
@@ -50,7 +50,7 @@ class JobStartPermits:
         self._runner_end.close()
 
 
-def take_start_permit(descriptor: int) -> bool:
+def take_start_ticket(descriptor: int) -> bool:
     """In the runner: return whether the batch's next job may start, by reading one byte from the socket."""
     return bool(_count_bytes_read(descriptor, 1))
 
