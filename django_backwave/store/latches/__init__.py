@@ -12,6 +12,7 @@ their latches are open. A latch is *fresh* until its parent's flag is known to b
 - ``stranded_children.py`` frees the children that a database with several writers has left waiting.
 - ``find_shard.py`` finds a parent in another shard.
 - ``descendants.py`` finds the cancelled jobs that must be requeued along with their parent.
+- ``cancel_audit.py`` records whose cancel of a parent has cancelled a child.
 - ``detach.py`` takes jobs that are about to be deleted out of their batches.
 - ``generation_order.py`` has the latches that only order two generations of a key.
 
