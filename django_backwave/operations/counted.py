@@ -19,8 +19,10 @@ from django.db.models import Q
 
 from django_backwave.client.name_checks import check_discard_done_flag, check_operator_note
 from django_backwave.core.states import PENDING, JobState
-from django_backwave.monitoring.reads import cascades
+from django_backwave.models import Job
 from django_backwave.operations import conditions
+from django_backwave.operations.effects import Effects, predict_effects
+from django_backwave.store.latches.descendants import CANCELLED_BY_PARENT
 from django_backwave.store.operate import actions, bulk, change_jobs, discard, refusals
 
 type Verb = Literal["cancel", "requeue", "discard", "run_now"]
@@ -33,10 +35,14 @@ _REFUSAL_PREDICTORS: dict[Verb, Callable[..., Mapping[UUID, Enum]]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """The jobs that match ``where``, and that the verb can change. ``states``: those in the filter."""
+    """The jobs that match ``where``, and that the verb can change.
+
+    ``states`` are those in the filter. ``visible`` is the part of ``where`` that the user can't choose.
+    """
 
     verb: Verb
     where: Q
+    visible: Q = field(default_factory=Q)
     states: Collection[JobState] = ()
     using: str
     only: bulk.IdFilter = list
@@ -121,10 +127,14 @@ class ChangedBatch(NamedTuple):
 
 
 class ChangedJobs(NamedTuple):
-    """The results of a confirmed change, and the counted jobs that had left the selection by then."""
+    """The results of a confirmed change, and the counted jobs that had left the selection by then.
+
+    ``effects`` are those on other jobs at the time of the change, and may differ from those at the count.
+    """
 
     results: dict[UUID, Enum]
     no_longer_matching: list[UUID]
+    effects: Effects
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,10 +151,6 @@ class CountedJobs:
     start: UUID | None
     rest: UUID | None
 
-    def count_descendants(self) -> cascades.DescendantCount:
-        """Count the other jobs that a cancel or a discard would cancel, or that a requeue would restore."""
-        return cascades.count_descendants(self.selection.verb, self.job_ids, using=self.selection.using)
-
     def change(
         self, *, after_batch: Callable[[Mapping[UUID, Enum]], None] = lambda _: None, **options: Any
     ) -> ChangedJobs:
@@ -157,11 +163,18 @@ class CountedJobs:
         if self.selection.takes_ended_jobs and self.start is not None:
             # Spare a job that was requeued after the count and has failed again: nobody saw that failure.
             matching &= bulk.ended_before(self.start)
+        elif self.selection.verb == "cancel":
+            # A parent may have cancelled a counted job since. That parent's requeue must not restore it.
+            matching |= self.selection.visible & CANCELLED_BY_PARENT
+        verb, using = self.selection.verb, self.selection.using
+        still_matching = bulk.matching_ids(Job.objects.using(using).filter(matching), self.job_ids)
+        effects = predict_effects(verb, still_matching, options, using=using)
         results: dict[UUID, Enum] = {}
         for batch_results in _change_in_batches(self.selection, self.job_ids, matching, options):
             after_batch(batch_results)
             results |= batch_results
-        return ChangedJobs(results, [job_id for job_id in self.job_ids if job_id not in results])
+        left = [job_id for job_id in self.job_ids if job_id not in results]
+        return ChangedJobs(results, left, effects.not_covered_by(verb, results))
 
 
 def _change_in_batches(
@@ -176,7 +189,7 @@ def _discard(job_ids: Collection[UUID], *, note: str = "", done: bool | None = N
 
 
 _STORE_FUNCTIONS: dict[Verb, Callable[..., Mapping[UUID, Enum]]] = {
-    "cancel": actions.cancel,
+    "cancel": actions.cancel_in_detail,
     "requeue": partial(actions.requeue, spare_expired=True),
     "discard": _discard,
     "run_now": change_jobs.run_now,

@@ -328,7 +328,7 @@ def test_discard_all_keeps_its_note_and_skips_jobs_newer_than_the_confirmation(s
     assert "The note must be plain text" in page_messages(refused)[0]
     assert list(Action.objects.values_list("detail", flat=True)) == ["paid", "paid"]
     assert job_states(late) == "dead-lettered"
-    assert "0 jobs" in visible_text(
+    assert "No job to change." in visible_text(
         superuser.get(admin_url("job", "matching_requeue"), {"state": "cancelled"})
     )
 

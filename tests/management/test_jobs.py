@@ -143,7 +143,10 @@ def test_a_job_that_was_done_by_hand_cancels_no_descendants():
     enqueue_job(parent := enqueue_job())
     finish_job(parent, FATAL)
 
-    assert run("discard", parent.id, "--done") == (0, f"{parent.id}: discarded\n")
+    assert run("discard", parent.id, "--done") == (
+        0,
+        f"{parent.id}: discarded\n1 job after them will run, and get no output from them.\n",
+    )
 
 
 def test_a_change_by_filter_does_not_count_the_jobs_that_it_leaves_alone():

@@ -7,8 +7,8 @@ from django.db.models import Q
 
 from django_backwave import JobState
 from django_backwave.models import Action, Job
-from django_backwave.monitoring.reads import cascades
-from django_backwave.operations import CancelResult, counted
+from django_backwave.operations import CancelResult, counted, effects
+from django_backwave.operations.effects import Effect
 from django_backwave.store.operate import bulk
 from tests.store.latches.support import (
     FATAL,
@@ -27,6 +27,10 @@ def count(verb, **filters):
     return counted.Selection.from_filters(verb, using="default", **{"name": "step"} | filters).count()
 
 
+def predict(found):
+    return effects.predict_effects(found.selection.verb, found.job_ids, {}, using="default")
+
+
 def dead_letter():
     finish_job(job := enqueue_job(), FATAL)
     return job
@@ -41,7 +45,9 @@ def test_cancel_spares_jobs_that_have_entered_or_left_the_selection():
     start_job(enters)
 
     assert len(found.job_ids) == 2
-    assert found.change(actor="ana") == ({UUID(stays.id): CancelResult.ASKED_TO_STOP}, [UUID(leaves.id)])
+    changed = found.change(actor="ana")
+    assert changed.results == {UUID(stays.id): CancelResult.ASKED_TO_STOP}
+    assert changed.no_longer_matching == [UUID(leaves.id)]
     assert list(Action.objects.values_list("actor", "job_id")) == [("ana", UUID(stays.id))]
 
 
@@ -93,14 +99,14 @@ def test_descendants_are_counted_as_they_are_cancelled_and_restored():
     blocked = enqueue_job([root, other])
 
     cancel = count("cancel", queue=root.task.queue_name)
-    assert cancel.count_descendants() == (4, True)
+    assert predict(cancel).counts() == {Effect.CANCELLED: 4, Effect.UNBLOCKED: 1}
     cancel.change(actor="ana")
     other.cancel()
     sweep()
     assert Job.objects.filter(state=JobState.CANCELLED).count() == 6
 
     requeue = count("requeue", queue=root.task.queue_name, state=JobState.CANCELLED)
-    assert requeue.count_descendants() == (3, True)
+    assert predict(requeue).counts() == {Effect.RESTORED: 3, Effect.STAYS_CANCELLED: 1, Effect.WAITS_AGAIN: 1}
     assert len(requeue.change(actor="ana").results) == 4
     assert job_states(blocked) == "cancelled"
 
@@ -108,11 +114,14 @@ def test_descendants_are_counted_as_they_are_cancelled_and_restored():
 def test_counted_job_is_not_counted_again_as_a_descendant():
     enqueue_job(enqueue_job())
 
-    assert count("cancel").count_descendants() == (0, True)
+    assert predict(count("cancel")) == effects.Effects()
 
 
 def test_count_of_descendants_stops_in_a_long_chain(monkeypatch):
-    monkeypatch.setattr(cascades, "MAX_LEVELS", 2)
+    monkeypatch.setattr(effects, "MAX_LEVELS", 2)
     enqueue_job(enqueue_job(enqueue_job(dead_letter())))
 
-    assert count("discard").count_descendants() == (2, False)
+    found = predict(count("discard"))
+
+    assert found.counts() == {Effect.CANCELLED: 2}
+    assert not found.exact

@@ -12,15 +12,18 @@ from django_backwave.client import placement
 from django_backwave.management.formatting import format_time
 from django_backwave.management.jobs.filters import resolve_job_name
 from django_backwave.management.jobs.report import Report
-from django_backwave.monitoring.reads import cascades, ready_phases
-from django_backwave.operations import counted
+from django_backwave.monitoring.reads import ready_phases
+from django_backwave.operations import by_id, counted
+from django_backwave.operations.effects import Effect, Effects, predict_effects
 from django_backwave.store.database import clock
+from django_backwave.store.operate.actions import CancelDetail, public_result
 from django_backwave.why_messages import quote_if_unprintable
 
 #: The results that mean that something was changed.
 _CHANGED = {
     operations.CancelResult.CANCELLED,
     operations.CancelResult.ASKED_TO_STOP,
+    CancelDetail.KEPT_CANCELLED,
     operations.RequeueResult.REQUEUED,
     operations.DiscardResult.DISCARDED,
     operations.RescheduleResult.RESCHEDULED,
@@ -29,7 +32,7 @@ _CHANGED = {
 }
 
 _OPERATIONS: dict[str, Callable[..., Any]] = {
-    "cancel": operations.cancel,
+    "cancel": by_id.cancel_in_detail,
     "requeue": operations.requeue,
     "discard": operations.discard,
     "run_now": operations.run_now,
@@ -56,45 +59,58 @@ _EFFECT_OF_RUN_NOW = {
 }
 
 
+#: The ends of the sentences that begin with a number of jobs.
+_EFFECT_TEXTS = {
+    Effect.CANCELLED: "after them will be cancelled too.",
+    Effect.WAIT_FAILS: "waiting for these parts will be dead-lettered, unless StepFailed is caught.",
+    Effect.UNBLOCKED: "after them will run, and get no output from them.",
+    Effect.AFTER_FAILED_WAIT: "after such a dead letter will be cancelled, or run without it.",
+    Effect.MOVES_UP: "later in their sequences will run.",
+    Effect.RESTORED: "after them will be requeued too.",
+    Effect.STAYS_CANCELLED: "after them will stay cancelled.",
+    Effect.WAITS_AGAIN: "after them will wait for them again.",
+}
+
+
 def change_named(verb: counted.Verb, job_ids: list[UUID], *, using: str | None, **how: Any) -> Report:
     """Change the jobs with these ids, and report each one's result."""
-    cancelled = _count_cancelled_descendants(verb, job_ids, is_done=bool(how.get("done")), using=using)
+    effects, awaiting_ids = Effects(), list[UUID]()
+    for alias, ids in ({using: job_ids} if using else placement.group_by_database(job_ids)).items():
+        effects |= predict_effects(verb, ids, how, using=alias)
+        if verb == "run_now":
+            awaiting_ids += ready_phases.due_times_by_phase(ids, using=alias).get("awaiting-event", ())
     results = _OPERATIONS[verb](job_ids, using=using, **how)
-    data = _summarize(job_ids, results, absent="not found")
+    effects = effects.not_covered_by(verb, results)
     unchanged = {job_id for job_id in job_ids if results.get(job_id) not in _CHANGED}
     lines = [
-        f"{job_id}: {result}{', so nothing was changed' if UUID(job_id) in unchanged else ''}"
-        for job_id, result in data["results"].items()
+        f"{job_id}: {label}{', so nothing was changed' if UUID(job_id) in unchanged else ''}"
+        for job_id, label in _label_results(job_ids, results, absent="not found").items()
     ]
-    if cancelled.number:
-        lines.append(_describe_descendants(cancelled, "cancelled"))
-    return Report("\n".join(lines), data | {"cancelled_descendants": cancelled._asdict()}, not unchanged)
-
-
-def _count_cancelled_descendants(
-    verb: counted.Verb, job_ids: list[UUID], *, is_done: bool, using: str | None
-) -> cascades.DescendantCount:
-    """Count the jobs that a sweep will cancel after this change. Unlike a requeue's, they get no results."""
-    if is_done or verb not in ("cancel", "discard"):
-        return cascades.DescendantCount(0)
-    ids_by_database = {using: job_ids} if using else placement.group_by_database(job_ids)
-    counts = [cascades.count_descendants(verb, ids, using=alias) for alias, ids in ids_by_database.items()]
-    return cascades.DescendantCount(sum(each.number for each in counts), all(each.exact for each in counts))
+    lines += (f"{job_id} {_EFFECT_OF_RUN_NOW['awaiting-event']}" for job_id in awaiting_ids)
+    lines += _describe_effects(effects)
+    return Report("\n".join(lines), _summarize(job_ids, results, effects, absent="not found"), not unchanged)
 
 
 def change_matching(selection: counted.Selection, *, confirm: Callable[[str], None], **how: Any) -> Report:
     """Count the jobs that match, pass a description of the change to ``confirm``, and change those jobs."""
-    found = selection.count()
+    found, absent = selection.count(), "no longer matching"
     results: dict[UUID, Enum] = {}
+    shown = effects = Effects()
     if found.job_ids and selection.verb == "run_now":
         results = _confirm_and_run_now(found, confirm=confirm, **how)
     elif found.job_ids:
-        confirm(_describe_change(found, is_done=bool(how.get("done"))))
-        results = found.change(**how).results
-    data = _summarize(found.job_ids, {**found.left_out, **results}, absent="no longer matching")
+        shown = predict_effects(selection.verb, found.job_ids, how, using=selection.using)
+        confirm(" ".join([_describe_count(found), *_describe_effects(shown)]))
+        results, _, effects = found.change(**how)
+    has_other_effects = effects.counts() != shown.not_covered_by(selection.verb, results).counts()
+    results = {**found.left_out, **results}
     lines = [] if found.job_ids else [f"No job that matches can be {_PARTICIPLES[selection.verb]}."]
-    lines += (f"{result}: {count:,}" for result, count in data["counts"].items())
-    return Report("\n".join(lines), data)
+    counts = Counter(_label_results(found.job_ids, results, absent=absent).values())
+    lines += (f"{label}: {count:,}" for label, count in counts.items())
+    if has_other_effects:
+        lines.append("The jobs after them have changed since the count.")
+        lines += _describe_effects(effects)
+    return Report("\n".join(lines), _summarize(found.job_ids, results, effects, absent=absent))
 
 
 def _confirm_and_run_now(
@@ -127,16 +143,6 @@ def _describe_count(found: counted.CountedJobs) -> str:
     return f"{_count_jobs(len(found.job_ids))} will be {_PARTICIPLES[found.selection.verb]}."
 
 
-def _describe_change(found: counted.CountedJobs, *, is_done: bool) -> str:
-    verb = found.selection.verb
-    sentences = [_describe_count(found)]
-    if is_done:
-        sentences.append("Their children will run, and get no output from them.")
-    elif (descendants := found.count_descendants()).number:
-        sentences.append(_describe_descendants(descendants, "requeued" if verb == "requeue" else "cancelled"))
-    return " ".join(sentences)
-
-
 def _describe_ended_waits(due_times: ready_phases.DueTimesByPhase) -> Iterator[str]:
     """Yield a line for each kind of wait that "run now" would end, with the jobs' number and due times."""
     for phase, effect in _EFFECT_OF_RUN_NOW.items():
@@ -147,15 +153,29 @@ def _describe_ended_waits(due_times: ready_phases.DueTimesByPhase) -> Iterator[s
         yield "To hurry only the retries, use --state retrying."
 
 
-def _describe_descendants(count: cascades.DescendantCount, fate: str) -> str:
-    return f"{'' if count.exact else 'At least '}{_count_jobs(count.number)} after them will be {fate} too."
+def _describe_effects(effects: Effects) -> list[str]:
+    sentences = [
+        f"{'' if effects.exact else 'At least '}{_count_jobs(count)} {_EFFECT_TEXTS[effect]}"
+        for effect, count in effects.counts().items()
+    ]
+    if sentences and effects.depends_on_running_job:
+        sentences.append("If a running job succeeds before it stops, the jobs after it go on as usual.")
+    return sentences
 
 
 def _count_jobs(number: int) -> str:
     return f"{number:,} job{'' if number == 1 else 's'}"
 
 
-def _summarize(job_ids: list[UUID], results: Mapping[UUID, Enum], *, absent: str) -> dict[str, Any]:
-    """Return each job's result, and the counts by result. ``absent`` stands for a job that has none."""
-    by_id = dict.fromkeys(map(str, job_ids), absent) | {str(pk): each.value for pk, each in results.items()}
-    return {"counts": dict(Counter(by_id.values())), "results": by_id}
+def _label_results(job_ids: list[UUID], results: Mapping[UUID, Enum], *, absent: str) -> dict[str, str]:
+    """Return each job's result as text. ``absent`` stands for a job that has none."""
+    return dict.fromkeys(map(str, job_ids), absent) | {str(pk): each.value for pk, each in results.items()}
+
+
+def _summarize(
+    job_ids: list[UUID], results: Mapping[UUID, Enum], effects: Effects, *, absent: str
+) -> dict[str, Any]:
+    """Return the data for ``--json``, which has the results of the public API."""
+    labels = _label_results(job_ids, {pk: public_result(each) for pk, each in results.items()}, absent=absent)
+    cancelled = {"number": len(effects.jobs_with(Effect.CANCELLED)), "exact": effects.exact}
+    return {"counts": dict(Counter(labels.values())), "results": labels, "cancelled_descendants": cancelled}

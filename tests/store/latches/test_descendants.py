@@ -248,7 +248,10 @@ class TestInTheAdmin:
 
         page = confirm_all(root, address, follow=True)
 
-        assert page_messages(page) == ["2 requeued"]
+        assert page_messages(page) == [
+            "Jobs that had been cancelled because of an earlier one: 1 requeued.",
+            "1 requeued",
+        ]
         assert job_states(parent, child, stopped) == "ready waiting cancelled"
         confirm_all(root, f"{address}?state=cancelled")
         assert job_states(stopped) == "ready"

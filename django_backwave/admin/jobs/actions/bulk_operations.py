@@ -27,10 +27,14 @@ from django_backwave.admin.common.links import admin_url
 from django_backwave.admin.jobs.access import BaseJobAdmin
 from django_backwave.admin.jobs.actions import confirm, outdated_generations
 from django_backwave.admin.jobs.actions.continuing_sequences import find_continuing_sequences
-from django_backwave.admin.jobs.actions.descendant_warnings import descendant_warning
+from django_backwave.admin.jobs.actions.effect_warnings import confirmation_warning
 from django_backwave.admin.jobs.actions.list_filters import SUPPORTED_FILTERS, ListFilters, parse_list_filters
 from django_backwave.admin.jobs.actions.logged_operation import write_admin_log
-from django_backwave.admin.jobs.actions.operation_messages import describe_result_counts, show_counts_message
+from django_backwave.admin.jobs.actions.operation_messages import (
+    describe_result_counts,
+    report_other_jobs,
+    show_counts_message,
+)
 from django_backwave.admin.jobs.operation_forms import parse_discard_form, parse_requeue_form
 from django_backwave.admin.jobs.operations import CANCEL, DISCARD, REQUEUE, Operation, actor_of
 from django_backwave.conf import jobs_database
@@ -57,7 +61,7 @@ _CHECKBOXES = ("keep_failures", "spare_outdated", "done")
 _LEFT_FIELD = "left"
 
 #: For each operation: the page's title, a description of the effect, and the button's label.
-_PAGE_TEXTS = {
+_PAGE_TEXTS: dict[str, tuple[Any, Any, Any]] = {
     CANCEL.verb: (
         gettext_lazy("Cancel all that match"),
         gettext_lazy(
@@ -120,6 +124,7 @@ def bulk_operation_view(
     jobs = Selection(
         verb=cast("Verb", operation.verb),
         where=filters.where,
+        visible=model_admin.visible(request),
         states=filters.states,
         using=jobs_database(),
     )
@@ -134,8 +139,9 @@ def bulk_operation_view(
     progress = _change(request, operation, confirmed, options, progress)
     if confirmed.rest is not None:
         more = _count(jobs, start=confirmed.rest)
-        if more.job_ids or more.left_out or more.rest is not None:
+        if more.job_ids or more.rest is not None:
             return _render_page(request, model_admin, operation, filters, more, progress)
+        progress.counts.update(more.left_out.values())
     show_counts_message(
         request, operation, progress.counts, progress.describe(operation) or [_("Nothing matched.")]
     )
@@ -176,8 +182,10 @@ def _change(
     request: HttpRequest, operation: Operation, jobs: CountedJobs, options: dict[str, Any], before: _Progress
 ) -> _Progress:
     log_batch = partial(write_admin_log, request, operation)
-    results, left = jobs.change(after_batch=log_batch, actor=actor_of(request), **options)
-    return _Progress(before.counts + Counter(results.values()), before.left + len(left))
+    results, left, effects = jobs.change(after_batch=log_batch, actor=actor_of(request), **options)
+    report_other_jobs(request, jobs.job_ids, results, effects)
+    of_counted = Counter(results[job_id] for job_id in jobs.job_ids if job_id in results)
+    return _Progress(before.counts + of_counted, before.left + len(left))
 
 
 def _render_page(
@@ -190,17 +198,22 @@ def _render_page(
 ) -> HttpResponse:
     title, effect, button = _PAGE_TEXTS[operation.verb]
     number, left_out = len(jobs.job_ids), Counter(jobs.left_out.values())
+    total = ngettext("%(number)s job", "%(number)s jobs", number) % {"number": f"{number:,}"}
+    if not number and jobs.rest is None:
+        total, button = _("No job to change."), ""
+    elif not number:
+        total, button = _("No job found so far."), _("Search further")
     context = {
         **model_admin.admin_site.each_context(request),
         "title": title,
         "effect": effect,
-        "warning": descendant_warning(operation, jobs.count_descendants()),
-        "button": button if number or jobs.rest is None else _("Search further"),
+        "warning": confirmation_warning(operation, jobs.job_ids),
+        "button": button,
         "opts": model_admin.opts,
         "media": model_admin.media,
         **model_admin.database_bar_context(),
         "filters": filters.filter_labels,
-        "total": ngettext("%(number)s job", "%(number)s jobs", number) % {"number": f"{number:,}"},
+        "total": total,
         "left_out": _(", ").join(describe_result_counts(operation, left_out)),
         "may_be_more": jobs.rest is not None,
         "verb": operation.verb,

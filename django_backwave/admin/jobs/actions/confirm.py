@@ -15,19 +15,17 @@ from django.utils.translation import ngettext
 from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import Table
 from django_backwave.admin.jobs.access import BaseJobAdmin
+from django_backwave.admin.jobs.actions import run_now_waits
 from django_backwave.admin.jobs.actions.continuing_sequences import find_continuing_sequences
-from django_backwave.admin.jobs.actions.descendant_warnings import descendant_warning
+from django_backwave.admin.jobs.actions.effect_warnings import confirmation_warning
 from django_backwave.admin.jobs.changelist import list_cells
-from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, RUN_NOW, Operation
+from django_backwave.admin.jobs.operations import DISCARD, REQUEUE, RUN_AGAIN, Operation
 from django_backwave.client import discovery
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import NOTE_LENGTH
-from django_backwave.core.states import GIVEN_UP, TERMINAL, WAITING
-from django_backwave.features.steps.store.parts import first_part_latch_ids
+from django_backwave.core.states import GIVEN_UP, TERMINAL
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import cascades
 from django_backwave.store.common.end_columns import DISCARDED
-from django_backwave.store.latches import add
 from django_backwave.store.operate import refusals, run_again
 from django_backwave.store.operate.bulk import REQUEUEABLES
 
@@ -36,11 +34,9 @@ CONFIRMED_FIELD = "confirmed"
 
 
 def needs_confirmation(operation: Operation, job: Job) -> bool:
-    """Whether the operation needs confirmation and could change this job."""
+    """Whether the operation is a discard or "Run again", and could change this job."""
     if operation is DISCARD:
         return job.state in GIVEN_UP
-    if operation is RUN_NOW:
-        return job.state == WAITING and job.lane is None and not job.sequence
     return operation is RUN_AGAIN and job.key is not None and job.state in TERMINAL
 
 
@@ -72,9 +68,23 @@ def predict_refusals(operation: Operation, job_ids: Collection[UUID]) -> Mapping
     return {}
 
 
-def would_skip_parts(job: Job) -> bool:
-    """Whether "Run now" would end this job's wait for its parts."""
-    return needs_confirmation(RUN_NOW, job) and bool(first_part_latch_ids([job.pk], using=jobs_database()))
+def run_now_page(
+    request: HttpRequest, model_admin: BaseJobAdmin, job: Job, wait: run_now_waits.Wait, *, back: str
+) -> HttpResponse:
+    """Render the page that says what "Run now" does to the job's wait, and asks for confirmation."""
+    title, effect, warning = run_now_waits.PAGE_TEXTS[wait]
+    return model_admin.render(
+        request,
+        "confirm",
+        str(title),
+        effect=effect,
+        warning=warning,
+        button=_("Run now"),
+        jobs=job_table_rows(request, model_admin, [job.pk]),
+        verb="run_now",
+        hidden=[(run_now_waits.SHOWN_FIELD, run_now_waits.wait_token(job, wait))],
+        back=back,
+    )
 
 
 def confirmation_page(
@@ -99,8 +109,7 @@ def confirmation_page(
             "A dead-lettered or quarantined job is closed without running. It keeps its history, no longer "
             "counts as a dead letter, and Requeue all leaves it alone."
         )
-        children = cascades.count_cancelled_by_discard(job_ids, using=jobs_database())
-        warning, button = descendant_warning(operation, children), _("Discard")
+        warning, button = confirmation_warning(operation, job_ids), _("Discard")
         selected = model_admin.get_queryset(request).filter(pk__in=job_ids).values_list("sequence", "state")
         names = [name for name, state in selected if name and state in GIVEN_UP]
         sequences = find_continuing_sequences(request, model_admin, names)
@@ -110,20 +119,7 @@ def confirmation_page(
             "Dead-lettered, quarantined and cancelled jobs run again, unless another job of their key is "
             "unfinished."
         )
-        children = cascades.count_restored_by_requeue(job_ids, using=jobs_database())
-        warning, button = descendant_warning(operation, children), _("Requeue")
-    elif operation is RUN_NOW and not any(add.parents_of(pk, using=jobs_database()) for pk in job_ids):
-        title = _("Run this job as soon as possible?")
-        effect = _("The job becomes due now, but still waits for the older job of its key.")
-        warning, button = _("To start it sooner, cancel the older job."), _("Run now")
-    elif operation is RUN_NOW:
-        title = _("Run this job without its parents?")
-        effect = _("The job becomes due now, and no longer waits for the jobs before it.")
-        if first_part_latch_ids(job_ids, using=jobs_database()):
-            title = _("Run this job without its parts?")
-            effect = _("The job continues now. Its parts are not cancelled.")
-        warning = _("Their work may not be done, and its handler gets None in place of their outputs.")
-        button = _("Run now")
+        warning, button = confirmation_warning(operation, job_ids), _("Requeue")
     else:
         title = ngettext("Run %(count)d job again?", "Run %(count)d jobs again?", count)
         effect = _("The work of a finished job with a key is enqueued as a new generation.")

@@ -8,26 +8,22 @@ from uuid import UUID
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.http import HttpRequest
 
-from django_backwave.admin.jobs.actions.operation_messages import (
-    report_requeued_descendants,
-    warn_that_children_are_cancelled,
-)
-from django_backwave.admin.jobs.operations import CANCEL, Operation, OperationResult, actor_of, result_enum_of
+from django_backwave.admin.jobs.actions.operation_messages import report_other_jobs
+from django_backwave.admin.jobs.operations import Operation, OperationResult, actor_of, result_enum_of
 from django_backwave.conf import jobs_database
 from django_backwave.models import Job
+from django_backwave.operations.effects import predict_effects
 
 
 def run_operation(
     request: HttpRequest, operation: Operation, job_ids: Sequence[UUID], **options: Any
 ) -> Mapping[UUID, OperationResult]:
     """Run an operation on jobs, and write Django's admin log. Return the result for each existing job."""
-    if operation is CANCEL:
-        warn_that_children_are_cancelled(request, job_ids)
+    effects = predict_effects(operation.verb, job_ids, options, using=jobs_database())
     outcomes = operation.run(job_ids, actor=actor_of(request), using=jobs_database(), **options)
-    write_admin_log(
-        request, operation, {job_id: result_enum_of(outcome) for job_id, outcome in outcomes.items()}
-    )
-    report_requeued_descendants(request, [outcomes[id] for id in outcomes.keys() - set(job_ids)])
+    results = {job_id: result_enum_of(outcome) for job_id, outcome in outcomes.items()}
+    write_admin_log(request, operation, results)
+    report_other_jobs(request, job_ids, results, effects.not_covered_by(operation.verb, results))
     return {id: outcomes[id] for id in job_ids if id in outcomes}
 
 

@@ -1,7 +1,7 @@
 """The messages that tell a user of the admin what an operation has done."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Any
 from uuid import UUID
@@ -13,13 +13,31 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_backwave.admin.common.links import admin_url, link_or_text
-from django_backwave.admin.jobs.actions.descendant_warnings import descendant_warning
-from django_backwave.admin.jobs.operations import CANCEL, REQUEUE, Operation, OperationResult, result_enum_of
+from django_backwave.admin.jobs.actions.effect_warnings import describe_effects
+from django_backwave.admin.jobs.operations import (
+    REQUEUE,
+    RESCHEDULE,
+    RUN_NOW,
+    Operation,
+    OperationResult,
+    result_enum_of,
+)
 from django_backwave.base.durations import NO_VALUE
 from django_backwave.conf import jobs_database
-from django_backwave.core.actions import CancelResult, DiscardResult, RequeueResult, RunAgain, RunAgainResult
+from django_backwave.core.actions import (
+    CancelResult,
+    DiscardResult,
+    RequeueResult,
+    RescheduleResult,
+    RunAgain,
+    RunAgainResult,
+)
+from django_backwave.core.steps import StepKind
+from django_backwave.features.steps.reads import current_waits
 from django_backwave.models import Job
-from django_backwave.monitoring.reads import cascades
+from django_backwave.operations.effects import Effects
+from django_backwave.store.latches import queries
+from django_backwave.store.operate.actions import CancelDetail
 
 JOB_GONE_MESSAGE = gettext_lazy("Nothing was changed: the job no longer exists.")
 
@@ -37,7 +55,25 @@ def show_result_message(
     text = _format_run_again_message(text, outcome, site) if isinstance(outcome, RunAgain) else text
     if result is CancelResult.CANCELLED and _has_been_started(job_id):
         text = _("The job was cancelled and will not run again. What its earlier attempts did is not undone.")
+    elif result is RescheduleResult.RESCHEDULED and (wait := _describe_wait(operation, job_id)):
+        text = f"{text} {wait}"
     messages.add_message(request, level, text)
+
+
+def _describe_wait(operation: Operation, job_id: UUID) -> str:
+    """Say what a new due time means for the job's wait, if it has one."""
+    using = jobs_database()
+    step = current_waits([job_id], using=using).get(job_id)
+    if step and step.kind == StepKind.RECEIVE:
+        return _("That doesn't end its wait for an event: it continues when that is sent, or the time is up.")
+    if step and operation is RESCHEDULE:
+        return _("Its sleep ends at that time.")
+    if (
+        operation is RUN_NOW
+        and queries.jobs_by_id([job_id], using).filter(queries.WAITS_FOR_OTHER_JOBS).exists()
+    ):
+        return _("It still waits for an earlier job.")
+    return ""
 
 
 def _has_been_started(job_id: UUID) -> bool:
@@ -93,6 +129,11 @@ def _describe_result_count(result: Enum, count: int) -> str:
     texts: dict[Enum, str] = {
         CancelResult.CANCELLED: ngettext("%(count)d cancelled", "%(count)d cancelled", count),
         CancelResult.ASKED_TO_STOP: ngettext("%(count)d asked to stop", "%(count)d asked to stop", count),
+        CancelDetail.KEPT_CANCELLED: ngettext(
+            "%(count)d already cancelled through a parent (whose requeue no longer restores it)",
+            "%(count)d already cancelled through a parent (whose requeue no longer restores them)",
+            count,
+        ),
         CancelResult.ALREADY_FINISHED: ngettext(
             "%(count)d already finished", "%(count)d already finished", count
         ),
@@ -148,18 +189,15 @@ def _describe_result_count(result: Enum, count: int) -> str:
     return texts[result] % {"count": count}
 
 
-def report_requeued_descendants(request: HttpRequest, outcomes: list[OperationResult]) -> None:
-    """Show the results for the jobs that a requeue has reached through their parents, if there are any."""
-    if outcomes:
-        counts = _(", ").join(describe_result_counts(REQUEUE, Counter(map(result_enum_of, outcomes))))
+def report_other_jobs(
+    request: HttpRequest, chosen_ids: Collection[UUID], results: Mapping[UUID, Enum], effects: Effects
+) -> None:
+    """Show what an operation has done to jobs that were not chosen. Only a requeue has their results."""
+    if of_descendants := Counter(results[job_id] for job_id in results.keys() - set(chosen_ids)):
+        counts = _(", ").join(describe_result_counts(REQUEUE, of_descendants))
         messages.info(
             request,
             _("Jobs that had been cancelled because of an earlier one: %(counts)s.") % {"counts": counts},
         )
-
-
-def warn_that_children_are_cancelled(request: HttpRequest, job_ids: Sequence[UUID]) -> None:
-    """Show how many jobs wait for these jobs, if any do. Call this before the cancel."""
-    count = cascades.count_cancelled_by_cancel(job_ids, using=jobs_database())
-    if warning := descendant_warning(CANCEL, count):
-        messages.warning(request, warning + " " + _("A requeue undoes that."))
+    if warning := describe_effects(effects):
+        messages.warning(request, warning)

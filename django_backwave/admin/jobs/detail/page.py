@@ -86,17 +86,17 @@ def build_job_page(
     is_discarded = reasons[0].code == "discarded"
     waits_for_jobs = state is JobState.WAITING and job.lane is None
     can_start_sooner = not job.sequence if waits_for_jobs else job.due_at > now
+    # "Run now" would only replay the handler up to the same wait.
+    awaits_event = any(each.code == "receiving" for each in reasons)
     history = attempts.load_attempts(job, now=now, secrets=secrets, using=using)
     phase = phases_of([job], using=using, now=now).get(job.pk)
     return JobPage(
         state=display.badge(_("discarded"), "quiet") if is_discarded else display.state_badge(job, phase),
         reasons=reasons,
         waits_for_parts=any(each.code == "parts" for each in reasons),
-        awaited_events=_awaited_events(job, using)
-        if any(each.code == "receiving" for each in reasons)
-        else (),
+        awaited_events=_awaited_events(job, using) if awaits_event else (),
         pause_ids=_pause_ids(job, using) if any(each.operation == "resume" for each in reasons) else [],
-        may_run_now=may["operate"] and state in PENDING and can_start_sooner,
+        may_run_now=may["operate"] and state in PENDING and can_start_sooner and not awaits_event,
         may_discard_head=may["discard"] and bool(job.sequence),
         may_requeue_parent=may["requeue"],
         may_cancel=may["cancel"] and state in UNFINISHED and job.cancel_requested_at is None,
@@ -322,6 +322,8 @@ def action_result_label(action: Action) -> str:
     """Return the translated result of an action, with its details."""
     known = {
         "cancelled": _("cancelled"),
+        "cancelled through a parent": _("cancelled through a parent"),
+        "kept cancelled": _("kept cancelled"),
         "asked to stop": _("asked to stop"),
         "requeued": _("requeued"),
         "discarded": _("discarded"),

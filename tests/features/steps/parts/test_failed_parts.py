@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 from django_backwave import GiveUp, JobState, StepFailed, job, operations, schedules, why
 from django_backwave.core.text.jsontext import decode_json, encode_json
 from django_backwave.models import Job, Latch, Mark
-from django_backwave.monitoring.reads.cascades import count_cancelled_by_cancel
+from django_backwave.operations.effects import Effect, predict_effects
 from django_backwave.store.latches.stranded_children import StrandedChildScan
 from django_backwave.testing import run_jobs, run_schedules
 from tests.app.models import Entry
@@ -212,13 +212,15 @@ class TestLostPart:
         plain_workflow.run(DAY)
         assert plain_workflow.end == ("succeeded", "undone")
 
-    @pytest.mark.parametrize(("if_failed", "count"), [("wait", 0), ("cancel", 1)])
-    def test_the_admin_counts_the_job_only_if_its_part_would_cancel_it(
-        self, plain_workflow, if_failed, count
+    @pytest.mark.parametrize(
+        ("if_failed", "effect"), [("wait", Effect.WAIT_FAILS), ("cancel", Effect.CANCELLED)]
+    )
+    def test_the_admin_counts_the_job_as_cancelled_only_if_its_part_would_cancel_it(
+        self, plain_workflow, if_failed, effect
     ):
         [part] = start_waiting(plain_workflow, 1, if_failed=if_failed)
 
-        assert count_cancelled_by_cancel([UUID(part.id)], using="default").number == count
+        assert predict_effects("cancel", [UUID(part.id)], {}, using="default").counts() == {effect: 1}
 
     def test_a_child_without_parts_is_cancelled_without_a_query_for_steps(self, db):
         parent = enqueue_job()

@@ -1,0 +1,213 @@
+"""Predicts what a cancel, a discard or a requeue does to other jobs than those that it is given.
+
+These reads take no lock. Make them before the change, because afterwards a sweep may be changing the jobs.
+This module needs the models, so ``operations`` doesn't import it.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import batched
+from uuid import UUID
+
+from django_backwave.core.actions import CancelResult, DiscardResult, RequeueResult
+from django_backwave.core.latches import HOLD, IfFailed, cancels_child, opens_latch
+from django_backwave.core.states import (
+    CANCELLED,
+    GIVEN_UP,
+    REQUEUEABLE,
+    RUNNING,
+    SUCCEEDED,
+    UNFINISHED,
+    WAITING,
+    JobState,
+)
+from django_backwave.store import sequences
+from django_backwave.store.enqueue.unique import existing_jobs
+from django_backwave.store.latches import add, descendants, queries, unblock
+from django_backwave.store.operate import outdated_generations, refusals
+from django_backwave.store.sequences.heads import entries_with_job_state, job_state
+
+#: A search for waiting descendants stops after this many jobs, or this many levels, which cost a query each.
+MAX_DESCENDANTS = 10_000
+MAX_LEVELS = 200
+
+#: The results of which effects on other jobs follow.
+_CAUSING_RESULTS = frozenset[Enum](
+    (CancelResult.CANCELLED, CancelResult.ASKED_TO_STOP, DiscardResult.DISCARDED, RequeueResult.REQUEUED)
+)
+
+
+class Effect(Enum):
+    """What becomes of a job because an earlier job is changed. A job with several has the first."""
+
+    CANCELLED = auto()
+    #: Its ``wait_for()`` step fails, so it becomes a dead letter unless its handler catches that.
+    WAIT_FAILS = auto()
+    #: It stops waiting for a parent that has not done its work.
+    UNBLOCKED = auto()
+    #: It is cancelled or stops waiting if a job with ``WAIT_FAILS`` becomes a dead letter.
+    AFTER_FAILED_WAIT = auto()
+    #: It runs without an earlier job of its sequence.
+    MOVES_UP = auto()
+    #: It was cancelled because of an earlier job, and is requeued.
+    RESTORED = auto()
+    #: It was cancelled because of an earlier job, but can't be requeued with it.
+    STAYS_CANCELLED = auto()
+    #: It had stopped waiting for a failed parent, and waits for it again.
+    WAITS_AGAIN = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Effects:
+    """The other jobs that a change reaches.
+
+    ``exact`` is False if a search stopped at a bound, so there may be more. ``depends_on_running_job`` is
+    True if a job is only asked to stop, and may succeed instead.
+    """
+
+    by_job: Mapping[UUID, Effect] = field(default_factory=dict)
+    exact: bool = True
+    depends_on_running_job: bool = False
+
+    def __or__(self, other: Effects) -> Effects:
+        by_job = dict(self.by_job)
+        for job_id, effect in other.by_job.items():
+            by_job[job_id] = min(effect, by_job.get(job_id, effect), key=lambda each: each.value)
+        return Effects(
+            by_job, self.exact and other.exact, self.depends_on_running_job or other.depends_on_running_job
+        )
+
+    def counts(self) -> dict[Effect, int]:
+        """Return the number of jobs for each effect that occurs, in the order of ``Effect``."""
+        counts = Counter(self.by_job.values())
+        return {effect: counts[effect] for effect in Effect if counts[effect]}
+
+    def jobs_with(self, effect: Effect) -> set[UUID]:
+        """Return the jobs that have this effect."""
+        return {job_id for job_id, each in self.by_job.items() if each is effect}
+
+    def without(self, job_ids: Iterable[UUID]) -> Effects:
+        """Leave out these jobs."""
+        left_out = set(job_ids)
+        by_job = {job_id: effect for job_id, effect in self.by_job.items() if job_id not in left_out}
+        return Effects(by_job, self.exact, self.depends_on_running_job)
+
+    def not_covered_by(self, verb: str, results: Mapping[UUID, Enum]) -> Effects:
+        """Return the predicted effects that an operation's real results don't state or contradict."""
+        if _CAUSING_RESULTS.isdisjoint(results.values()):
+            return Effects()
+        # A requeue returns a result for each job that it has really restored.
+        return self.without([*results, *(self.jobs_with(Effect.RESTORED) if verb == "requeue" else ())])
+
+
+def predict_effects(
+    verb: str, job_ids: Collection[UUID], options: Mapping[str, object], *, using: str
+) -> Effects:
+    """Return what an operation with these ``options`` would do to other jobs, if it were made now."""
+    accepted = {"cancel": UNFINISHED, "discard": GIVEN_UP, "requeue": REQUEUEABLE}.get(verb)
+    if accepted is None:
+        return Effects()
+    states = {pk: state for pk, state in queries.states_by_id(job_ids, using).items() if state in accepted}
+    if verb == "requeue":
+        requeued = _requeueable_jobs(states, spare_outdated=bool(options.get("spare_outdated")), using=using)
+        effects = _restored_descendants(requeued, using)
+        effects |= _reblocked_children(requeued | effects.jobs_with(Effect.RESTORED), using)
+    elif options.get("done"):
+        effects = _waiting_descendants(states, SUCCEEDED, using) | _restored_descendants(set(states), using)
+        effects |= _reblocked_children(effects.jobs_with(Effect.RESTORED), using)
+        effects |= _later_jobs_in_sequences(set(states), using)
+    else:
+        effects = _waiting_descendants(states, CANCELLED, using, is_discard=verb == "discard")
+        effects |= _descendants_of_failed_waits(effects.jobs_with(Effect.WAIT_FAILS), using)
+        effects |= _later_jobs_in_sequences(states.keys() | effects.jobs_with(Effect.CANCELLED), using)
+    return effects.without(states) | Effects(depends_on_running_job=RUNNING in states.values())
+
+
+def _waiting_descendants(
+    job_ids: Collection[UUID], end: int, using: str, *, is_discard: bool = False
+) -> Effects:
+    """Return what the sweep does to the descendants of jobs that end in the state ``end``."""
+    effects, level, seen = Effects(), set(job_ids), set(job_ids)
+    for _ in range(MAX_LEVELS):
+        found = Effects()
+        for batch in batched(level, queries.BATCH_SIZE):
+            if len(effects.by_job) + len(found.by_job) >= MAX_DESCENDANTS:
+                return effects | found | Effects(exact=False)
+            found |= _waiting_children(batch, end, using, is_discard=is_discard)
+        effects |= found.without(job_ids)
+        level = found.jobs_with(Effect.CANCELLED) - seen
+        if not level:
+            return effects
+        seen |= level
+        end, is_discard = CANCELLED, False
+    return effects | Effects(exact=False)
+
+
+def _waiting_children(parent_ids: Collection[UUID], end: int, using: str, *, is_discard: bool) -> Effects:
+    latches = queries.shut_latches(using).filter(parent_id__in=parent_ids)
+    columns = *unblock.LatchRow._fields, queries.related_job_column("child_id"), unblock.wait_step_of_child()
+    rows = list(latches.values_list(*columns)[: 10 * MAX_DESCENDANTS])
+    unblocked, failed, with_parts = set[UUID](), list[unblock.LatchRow](), set[UUID]()
+    for *values, state, wait_step in rows:
+        latch = unblock.LatchRow._make(values)
+        # A job whose attempt has just enqueued its parts doesn't wait yet, but it will.
+        if wait_step is not None and state in UNFINISHED:
+            with_parts.add(latch.child_id)
+        elif state != WAITING:
+            continue
+        if_failed = IfFailed.WAIT if is_discard and latch.if_failed == HOLD else latch.if_failed
+        if opens_latch(if_failed, end):
+            unblocked.add(latch.child_id)
+        elif cancels_child(if_failed, end):
+            failed.append(latch)
+    by_job = dict.fromkeys(unblocked, Effect.UNBLOCKED)
+    by_job |= {latch.child_id: Effect.WAIT_FAILS for latch in failed}
+    by_job |= {
+        each.child_id: Effect.CANCELLED for each in unblock.cancelling_latches(failed, with_parts, using)
+    }
+    return Effects(by_job, exact=len(rows) < 10 * MAX_DESCENDANTS)
+
+
+def _descendants_of_failed_waits(job_ids: Collection[UUID], using: str) -> Effects:
+    found = _waiting_descendants(job_ids, JobState.DEAD_LETTERED, using)
+    return Effects(dict.fromkeys(found.by_job, Effect.AFTER_FAILED_WAIT), found.exact)
+
+
+def _later_jobs_in_sequences(leaving_ids: Collection[UUID], using: str) -> Effects:
+    """Return the jobs that wait behind these jobs in their sequences."""
+    entries, effects = entries_with_job_state(using), Effects()
+    for batch in batched(leaving_ids, queries.BATCH_SIZE):
+        if len(effects.by_job) >= MAX_DESCENDANTS:
+            return effects | Effects(exact=False)
+        if not (in_sequences := sequences.read_sequence_names(batch, using=using)):
+            continue
+        first = dict(entries.filter(job_id__in=in_sequences).order_by("-pk").values_list("sequence_id", "pk"))
+        later = entries.filter(sequence_id__in=first, pk__gt=min(first.values(), default=0))
+        rows = list(later.values_list("sequence_id", "pk", "job_id", job_state())[:MAX_DESCENDANTS])
+        waiting = [job_id for name, pk, job_id, state in rows if pk > first[name] and state == WAITING]
+        effects |= Effects(dict.fromkeys(waiting, Effect.MOVES_UP), exact=len(rows) < MAX_DESCENDANTS)
+    return effects
+
+
+def _requeueable_jobs(job_ids: Collection[UUID], *, spare_outdated: bool, using: str) -> set[UUID]:
+    newest = outdated_generations.find_outdated(job_ids, using=using)
+    spared = newest if spare_outdated else outdated_generations.find_superseded(newest, using=using)
+    return set(job_ids).difference(spared, *existing_jobs.find_blocked_by_key(job_ids, using=using))
+
+
+def _restored_descendants(parent_ids: set[UUID], using: str) -> Effects:
+    """Return the jobs that these parents' failure has cancelled, and whether they would be requeued."""
+    if not (found := set(descendants.cancelled_descendants(parent_ids, using=using)) - parent_ids):
+        return Effects()
+    outdated = outdated_generations.find_outdated(found, using=using)
+    refused = {*refusals.predict_for_requeue(found, using=using), *outdated}
+    restored = descendants.restorable_jobs(found - refused, requeued=parent_ids, using=using)
+    return Effects(dict.fromkeys(found, Effect.STAYS_CANCELLED) | dict.fromkeys(restored, Effect.RESTORED))
+
+
+def _reblocked_children(parent_ids: Collection[UUID], using: str) -> Effects:
+    batches = batched(parent_ids, queries.BATCH_SIZE)
+    children = (pk for batch in batches for pk in add.children_freed_by_failure(batch, using=using))
+    return Effects(dict.fromkeys(children, Effect.WAITS_AGAIN))
