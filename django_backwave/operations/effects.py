@@ -5,7 +5,7 @@ This module needs the models, so ``operations`` doesn't import it.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import batched
@@ -32,6 +32,9 @@ from django_backwave.store.sequences.heads import entries_with_job_state, job_st
 #: A search for waiting descendants stops after this many jobs, or this many levels, which cost a query each.
 MAX_DESCENDANTS = 10_000
 MAX_LEVELS = 200
+
+#: The most latches that one query reads. A batch has a latch for each of its jobs, but only one child.
+_MAX_LATCHES = 100_000
 
 #: The results of which effects on other jobs follow.
 _CAUSING_RESULTS = frozenset[Enum](
@@ -88,10 +91,9 @@ class Effects:
         """Return the jobs that have this effect."""
         return {job_id for job_id, each in self.by_job.items() if each is effect}
 
-    def without(self, job_ids: Iterable[UUID]) -> Effects:
+    def without(self, job_ids: Container[UUID]) -> Effects:
         """Leave out these jobs."""
-        left_out = set(job_ids)
-        by_job = {job_id: effect for job_id, effect in self.by_job.items() if job_id not in left_out}
+        by_job = {job_id: effect for job_id, effect in self.by_job.items() if job_id not in job_ids}
         return Effects(by_job, self.exact, self.depends_on_running_job)
 
     def not_covered_by(self, verb: str, results: Mapping[UUID, Enum]) -> Effects:
@@ -99,7 +101,7 @@ class Effects:
         if _CAUSING_RESULTS.isdisjoint(results.values()):
             return Effects()
         # A requeue returns a result for each job that it has really restored.
-        return self.without([*results, *(self.jobs_with(Effect.RESTORED) if verb == "requeue" else ())])
+        return self.without({*results, *(self.jobs_with(Effect.RESTORED) if verb == "requeue" else ())})
 
 
 def predict_effects(
@@ -135,8 +137,8 @@ def _waiting_descendants(
         for batch in batched(level, queries.BATCH_SIZE):
             if len(effects.by_job) + len(found.by_job) >= MAX_DESCENDANTS:
                 return effects | found | Effects(exact=False)
-            found |= _waiting_children(batch, end, using, is_discard=is_discard)
-        effects |= found.without(job_ids)
+            found |= _waiting_children(batch, end, using, is_discard=is_discard).without(job_ids)
+        effects |= found
         level = found.jobs_with(Effect.CANCELLED) - seen
         if not level:
             return effects
@@ -148,7 +150,7 @@ def _waiting_descendants(
 def _waiting_children(parent_ids: Collection[UUID], end: int, using: str, *, is_discard: bool) -> Effects:
     latches = queries.shut_latches(using).filter(parent_id__in=parent_ids)
     columns = *unblock.LatchRow._fields, queries.related_job_column("child_id"), unblock.wait_step_of_child()
-    rows = list(latches.values_list(*columns)[: 10 * MAX_DESCENDANTS])
+    rows = list(latches.values_list(*columns)[:_MAX_LATCHES])
     unblocked, failed, with_parts = set[UUID](), list[unblock.LatchRow](), set[UUID]()
     for *values, state, wait_step in rows:
         latch = unblock.LatchRow._make(values)
@@ -167,7 +169,7 @@ def _waiting_children(parent_ids: Collection[UUID], end: int, using: str, *, is_
     by_job |= {
         each.child_id: Effect.CANCELLED for each in unblock.cancelling_latches(failed, with_parts, using)
     }
-    return Effects(by_job, exact=len(rows) < 10 * MAX_DESCENDANTS)
+    return Effects(by_job, exact=len(rows) < _MAX_LATCHES)
 
 
 def _descendants_of_failed_waits(job_ids: Collection[UUID], using: str) -> Effects:
@@ -175,20 +177,24 @@ def _descendants_of_failed_waits(job_ids: Collection[UUID], using: str) -> Effec
     return Effects(dict.fromkeys(found.by_job, Effect.AFTER_FAILED_WAIT), found.exact)
 
 
-def _later_jobs_in_sequences(leaving_ids: Collection[UUID], using: str) -> Effects:
+def _later_jobs_in_sequences(leaving_ids: set[UUID], using: str) -> Effects:
     """Return the jobs that wait behind these jobs in their sequences."""
-    entries, effects = entries_with_job_state(using), Effects()
+    entries, first_leaving = entries_with_job_state(using), dict[UUID, int]()
     for batch in batched(leaving_ids, queries.BATCH_SIZE):
-        if len(effects.by_job) >= MAX_DESCENDANTS:
-            return effects | Effects(exact=False)
-        if not (in_sequences := sequences.read_sequence_names(batch, using=using)):
-            continue
-        first = dict(entries.filter(job_id__in=in_sequences).order_by("-pk").values_list("sequence_id", "pk"))
-        later = entries.filter(sequence_id__in=first, pk__gt=min(first.values(), default=0))
-        rows = list(later.values_list("sequence_id", "pk", "job_id", job_state())[:MAX_DESCENDANTS])
-        waiting = [job_id for name, pk, job_id, state in rows if pk > first[name] and state == WAITING]
-        effects |= Effects(dict.fromkeys(waiting, Effect.MOVES_UP), exact=len(rows) < MAX_DESCENDANTS)
-    return effects
+        in_sequences = sequences.read_sequence_names(batch, using=using)
+        for sequence_id, position in entries.filter(job_id__in=in_sequences).values_list("sequence_id", "pk"):
+            first_leaving[sequence_id] = min(position, first_leaving.get(sequence_id, position))
+    by_job: dict[UUID, Effect] = {}
+    for batch in batched(first_leaving, queries.BATCH_SIZE):
+        later = entries.filter(sequence_id__in=batch, pk__gt=min(first_leaving[each] for each in batch))
+        limit = len(leaving_ids) + MAX_DESCENDANTS
+        rows = list(later.values_list("sequence_id", "pk", "job_id", job_state())[:limit])
+        for sequence_id, position, job_id, state in rows:
+            if position > first_leaving[sequence_id] and state == WAITING and job_id not in leaving_ids:
+                by_job[job_id] = Effect.MOVES_UP
+        if len(rows) == limit or len(by_job) >= MAX_DESCENDANTS:
+            return Effects(by_job, exact=False)
+    return Effects(by_job)
 
 
 def _requeueable_jobs(job_ids: Collection[UUID], *, spare_outdated: bool, using: str) -> set[UUID]:

@@ -141,7 +141,7 @@ def bulk_operation_view(
         more = _count(jobs, start=confirmed.rest)
         if more.job_ids or more.rest is not None:
             return _render_page(request, model_admin, operation, filters, more, progress)
-        progress.counts.update(more.left_out.values())
+        progress = progress._replace(counts=progress.counts + Counter(more.left_out.values()))
     show_counts_message(
         request, operation, progress.counts, progress.describe(operation) or [_("Nothing matched.")]
     )
