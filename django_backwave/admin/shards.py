@@ -81,9 +81,13 @@ class DatabaseSite(admin.AdminSite):
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
         """Wrap a view so that the main site checks access, and the view queries this site's database."""
+        return self.backwave_main.admin_view(self.on_database(view), cacheable)
+
+    def on_database(self, view: Any) -> Any:
+        """Wrap a view so that it queries this site's database, and gives the 503 page if that fails."""
 
         @wraps(view)
-        def on_database(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        def wrapper(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
             request.current_app = self.name
             with using_database(self.alias):
                 try:
@@ -92,7 +96,7 @@ class DatabaseSite(admin.AdminSite):
                 except (DatabaseError, InterfaceError) as error:
                     return self._unavailable_response(request, error)
 
-        return self.backwave_main.admin_view(on_database, cacheable)
+        return wrapper
 
     def get_urls(self) -> list[Any]:
         """Return this app's URLs. Every other URL, including the login, redirects to the main site."""

@@ -50,3 +50,16 @@ def previewed_form_data(client, address, form):
 
 def preview_and_save(client, address, form, **options):
     return client.post(address, previewed_form_data(client, address, form), **options)
+
+
+def ticked_box(response):
+    """Return what a browser sends for the box with which a refused form replaces a newer change."""
+    return {re.search(r'name="(replace_\w+)"', response.text)[1]: "on"}
+
+
+def form_on_page(response, action=None):
+    """Return the filled-in fields of the page's first POST form, or of the one for an address."""
+    pattern = f'<form[^>]* action="{re.escape(action)}"' if action else '<form[^>]* method="post"'
+    form = re.search(f"{pattern}.*?</form>", response.text.partition("content-main")[2], re.S)[0]
+    fields = re.findall(r'<input type="(?!checkbox)[^>]*?name="([^"]+)"[^>]*? value="([^"]*)"', form)
+    return {name: unescape(value) for name, value in fields}

@@ -29,7 +29,7 @@ from django_backwave.base.ids import new_id
 from django_backwave.core.bridge import DELIVER
 from django_backwave.core.outcome import ErrorInfo, Failed
 from django_backwave.core.states import JobState
-from django_backwave.models import Action, Job, Limit, Pause
+from django_backwave.models import Action, Job, Limit, Operation, Pause
 from django_backwave.store.database import unresponsive
 from tests.admin import form_handlers
 from tests.admin.conftest import page_messages, staff_client
@@ -440,3 +440,16 @@ def test_job_copy_is_enqueued_on_its_shard_with_that_shards_model_instances(
     assert copy.payload["kwargs"][1]["entry"] == {"$row": ["app.Entry", second.pk, "other"]}
     assert Action.objects.using("other").get().job_id == copy.pk
     assert not Job.objects.exists()
+
+
+def test_double_click_on_a_shards_page_is_recorded_in_that_shard(superuser, mount_sites):
+    mount_sites()
+    address = f"{OTHER}job/{dead_letter().pk}/requeue/"
+    form = {"csrfmiddlewaretoken": str(superuser.get(f"{OTHER}job/").context["csrf_token"])}
+    superuser.post(address, form)
+    Job.objects.using("other").update(state=JobState.DEAD_LETTERED)
+
+    superuser.post(address, form)
+
+    assert Job.objects.using("other").get().state == JobState.DEAD_LETTERED
+    assert not Operation.objects.using("default").exists()
