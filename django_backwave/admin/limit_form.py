@@ -6,6 +6,7 @@ from django import forms
 from django.core.exceptions import ValidationError
 from django.utils.translation import gettext_lazy as _
 
+from django_backwave.admin.common.conflicts import refuse_unless_ticked
 from django_backwave.admin.common.number_fields import StrictFloatField, StrictIntegerField
 from django_backwave.base.durations import format_duration
 from django_backwave.core.bounds import LONGEST_PERIOD, MAX_AT_ONCE, MAX_STARTS, SHORTEST_PERIOD
@@ -45,7 +46,8 @@ class LimitOverrideForm(forms.Form):
     def merge(self, wanted: LimitNumbers, current: LimitNumbers, set_by: str) -> LimitNumbers:
         """Return the current override with this form's edits.
 
-        Raises ValidationError if somebody else has changed an edited setting since the form was shown.
+        Raises ValidationError if somebody else has changed an edited setting since the form was shown,
+        and the user has not agreed to replace that.
         """
         merged = current
         for setting, names in _SETTINGS.items():
@@ -53,12 +55,13 @@ class LimitOverrideForm(forms.Form):
             if _setting_text(wanted, setting) in (shown, now):
                 continue
             if now != shown:
-                self.data = {**self.data, f"shown_{setting}": now}
                 text = _(
-                    "%(actor)s has changed the override meanwhile: %(now)s. Do it again to replace that."
+                    "%(actor)s has changed the override meanwhile: %(now)s. Nothing was saved. To replace "
+                    "that, tick the box and press the button again."
                 )
                 params = {"actor": set_by or _("Somebody"), "now": describe_numbers(current) or _("none")}
-                raise ValidationError(text, params=params)
+                error = ValidationError(text, params=params)
+                refuse_unless_ticked(self, error, label=_("Replace that change"), current=repr(current))
             merged = merged._replace(**{name: getattr(wanted, name) for name in names})
         self.kept_newer_override = merged != wanted
         return merged

@@ -13,7 +13,7 @@ from django_backwave.admin.common import display
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Schedule
 from tests.admin.conftest import admin_url, page_messages, staff_client
-from tests.admin.forms import initial_form_data, preview_and_save, previewed_form_data
+from tests.admin.forms import initial_form_data, preview_and_save, previewed_form_data, ticked_box
 from tests.features.schedules.handlers import daily, tick, unkeyable
 from tests.features.schedules.support import (
     HOUR,
@@ -154,7 +154,7 @@ def test_concurrent_edit_shows_a_conflict_before_it_is_overwritten(superuser, cl
 
     assert "ben changed this schedule at 2026-03-01 13:00:00" in response_text(response)
     assert Schedule.objects.get().changed_by == "ben"
-    superuser.post(schedule_url(page), form | {"version": response.context["form"]["version"].value()})
+    superuser.post(schedule_url(page), form | ticked_box(response))
     assert Schedule.objects.get().next_at.year == 2027
 
 
@@ -310,7 +310,7 @@ def test_a_schedule_lists_its_last_jobs(superuser, clock, monkeypatch, overlap):
         Job.objects.update(state=JobState.SUCCEEDED)
     ids = [str(job.pk) for job in Job.objects.order_by("-enqueued_at")[:10]]
 
-    assert last_jobs(superuser) == ("Last jobs of this name" if overlap else "Last jobs", ids)
+    assert last_jobs(superuser) == ("Last jobs with these arguments" if overlap else "Last jobs", ids)
     assert last_jobs(staff_client("ana", "view_schedule")) is None
     monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
     assert last_jobs(superuser)[1][:9] == ids[1:]

@@ -9,7 +9,7 @@ from django.contrib.admin.utils import quote
 from django_backwave import operations, schedules
 from django_backwave.models import Action, Limit, Pause, Schedule
 from tests.admin.conftest import admin_url, page_messages
-from tests.admin.forms import form_data, initial_form_data, previewed_form_data
+from tests.admin.forms import form_data, initial_form_data, previewed_form_data, ticked_box
 from tests.features.schedules.handlers import tick
 from tests.store.limits.handlers import export, push
 from tests.store.limits.support import enqueue_for_tenants, start_jobs
@@ -53,7 +53,7 @@ class TestLimits:
         assert "Somebody has changed the override meanwhile. That change is kept." in page_messages(page)
 
     @pytest.mark.parametrize(("edit", "at_once"), [({"at_once": "5"}, 5), ({"_reset": ""}, None)])
-    def test_replacing_a_newer_value_takes_a_second_click(self, superuser, edit, at_once):
+    def test_replacing_a_newer_value_takes_a_tick(self, superuser, edit, at_once):
         operations.set_limit("crm", at_once=2)
         form = open_form(superuser, self.address)
         operations.set_limit("crm", at_once=0, actor="ben")
@@ -62,7 +62,7 @@ class TestLimits:
         assert "ben has changed the override meanwhile: 0 at a time." in refused.text
         assert override_of("crm") == (0, None, None)
 
-        superuser.post(self.address, sent_fields(refused) | edit)
+        superuser.post(self.address, form | edit | ticked_box(refused))
         assert override_of("crm") == (at_once, None, None)
 
     def test_an_emptied_field_removes_the_override_that_it_showed(self, superuser):
@@ -91,7 +91,7 @@ class TestSchedules:
 
         page = unescape(superuser.post(EDIT, form).text)
 
-        assert 'Its arguments are now (who="cem"). Save again' in page
+        assert 'Its arguments are now (who="cem"). Nothing was saved.' in page
         assert "Its time is" not in page
         assert Action.objects.get(actor="ben").detail == "arguments"
 

@@ -20,6 +20,7 @@ from django_backwave.client.name_checks import (
 )
 from django_backwave.conf import jobs_database
 from django_backwave.core.bounds import MAX_PRIORITY, MIN_PRIORITY, QUEUE_LENGTH
+from django_backwave.core.states import PENDING
 from django_backwave.core.text.jsontext import decode_json
 from django_backwave.core.text.user_input import clean_input
 from django_backwave.exceptions import InvalidJob
@@ -60,7 +61,20 @@ def _invalid_input_error(label: str, typed: str | None, reason: str, example: st
     )
 
 
-def parse_reschedule_form(form: QueryDict, _job: Job) -> dict[str, Any]:
+def _refuse_unseen_change(label: str, shown: str, current: str) -> None:
+    """Raise ValidationError if a value has changed since the form showed it.
+
+    The refused form then offers a checkbox, which sends the current value as the shown one.
+    """
+    if shown != current:
+        text = _(
+            "Nothing was changed: “%(label)s” has been changed since your page was loaded. To replace the "
+            "new value, tick the box and press the button again."
+        )
+        raise ValidationError(text, params={"label": label})
+
+
+def parse_reschedule_form(form: QueryDict, job: Job) -> dict[str, Any]:
     """Parse a job's new due time. Raises ValidationError."""
     now, zone = clock.read(jobs_database()), timezone.get_current_timezone()
     label, typed = _("Due"), form.get("due_at")
@@ -78,6 +92,8 @@ def parse_reschedule_form(form: QueryDict, _job: Job) -> dict[str, Any]:
         raise _invalid_input_error(
             label, typed, reason % {"instant": read.isoformat(" ", "seconds")}, example
         )
+    if job.state in PENDING and "shown_due_at" in form:
+        _refuse_unseen_change(label, form.get("shown_due_at", ""), job.due_at.isoformat())
     return {"due_at": due_at}
 
 
@@ -104,6 +120,9 @@ def parse_priority_and_queue_form(form: QueryDict, job: Job) -> dict[str, Any]:
     }
     if not options:
         raise ValidationError(_("Nothing was changed: the job already has this priority and queue."))
+    for name, label in (("priority", _("Priority")), ("queue", _("Queue"))):
+        if job.state in PENDING and options.get(name) not in (None, getattr(job, name)):
+            _refuse_unseen_change(label, str(before[name]), str(getattr(job, name)))
     return options
 
 
