@@ -8,7 +8,7 @@ parts of the request's answer.
 from datetime import datetime
 from itertools import batched
 from typing import NamedTuple
-from uuid import UUID, uuid5
+from uuid import UUID
 
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import ACTOR_LENGTH
@@ -83,7 +83,7 @@ def forget(click_id: UUID, *, finished_at: datetime | None = None, using: str) -
 
 
 def _part_ids(click_id: UUID, count: int) -> list[UUID]:
-    return [uuid5(click_id, str(number)) for number in range(count)]
+    return [UUID(int=click_id.int ^ number) for number in range(1, count + 1)]
 
 
 def newest_action_id(*, using: str) -> int:

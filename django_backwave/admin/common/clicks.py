@@ -68,11 +68,11 @@ class _Answer(NamedTuple):
 def respond_once(view: Callable[..., Any], request: HttpRequest, *args: Any, **options: Any) -> Any:
     """Call a view, unless an earlier request for the same click has acted."""
     click_id, using = _identify_click(request), jobs_database()
-    wait_until = time.monotonic() + MAX_WAIT_SECONDS
+    wait_until = clock.monotonic() + MAX_WAIT_SECONDS
     while (earlier := store.begin(click_id, using=using)) is not None:
         age = seconds_between(earlier.at, clock.read(using))
         if earlier.answer is None:
-            if age > MAX_WAIT_SECONDS or time.monotonic() > wait_until:
+            if age > MAX_WAIT_SECONDS or clock.monotonic() > wait_until:
                 return _report_unfinished_click(request)
             time.sleep(POLL_SECONDS)
             continue

@@ -16,4 +16,5 @@ def refuse_unless_ticked(form: forms.Form, error: ValidationError, *, label: Any
     name = "replace_" + salted_hmac("django_backwave.conflict", current, algorithm="sha256").hexdigest()[:16]
     if name not in form.data:
         form.fields[name] = forms.BooleanField(label=label, required=False)
+        form.order_fields([name])  # right below the error
         raise error

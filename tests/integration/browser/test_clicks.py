@@ -1,5 +1,9 @@
 """A double click and the Back button, in a real browser."""
 
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlencode
+from urllib.request import Request, build_opener
+
 import pytest
 
 from tests.integration.browser.support import open_in_admin, screenshot_and_check_width
@@ -53,6 +57,24 @@ def test_double_click_on_run_now_makes_one_job_and_a_later_click_another(browser
 
     browser.click(RUN_NOW)
     assert shop.count("django_backwave_action") == actions + 2
+
+
+def test_click_that_reaches_two_servers_at_once_makes_one_job(browser, shop):
+    open_in_admin(browser, shop, f"{PAGE}/change/")
+    token = browser.one('[action$="/run_now/"] [name=csrfmiddlewaretoken]').get_attribute("value")
+    cookies = "; ".join(f"{each['name']}={each['value']}" for each in browser.driver.get_cookies())
+    actions = shop.count("django_backwave_action")
+
+    def send(server):
+        form = urlencode({"csrfmiddlewaretoken": token}).encode()
+        request = Request(f"{server}admin/{PAGE}/run_now/", form, {"Cookie": cookies})  # noqa: S310
+        with build_opener().open(request) as response:
+            return response.url
+
+    with shop.second_server() as second, ThreadPoolExecutor(2) as pool:
+        assert all(url.endswith("/change/") for url in pool.map(send, [shop.url, second]))
+
+    assert shop.count("django_backwave_action") == actions + 1
 
 
 def test_pause_acts_after_resume_and_back(browser, shop):
