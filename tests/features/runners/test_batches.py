@@ -216,7 +216,7 @@ def test_unstarted_jobs_of_a_batch_are_released_on_shutdown_or_pause(tmp_path, w
 
 @once
 @pytest.mark.parametrize("start_method", ["fresh"], indirect=True)  # it starts no runner
-def test_concurrent_take_and_take_back_consume_each_start_permit_once():
+def test_concurrent_take_and_take_back_consume_each_start_ticket_once():
     with socket.socket() as channel, closing(batch_tickets.JobStartTickets(channel)) as given:
         for _ in range(200):
             taken = []
