@@ -27,6 +27,9 @@ pytestmark = [
 
 STOPS_AT_ONCE = ("--poll", "0.1", "--shutdown-timeout", "0")
 
+#: For handlers that ignore a stop, and would only use up the time that they get to obey it.
+NO_GRACE = {"BACKWAVE_TEST_STOP_GRACE": "0"}
+
 in_each_kind_of_worker = pytest.mark.parametrize(
     "flags", [(), ("--processes", "1"), ("--with", "sleep 3600")], ids=["plain", "processes", "with"]
 )
@@ -83,7 +86,7 @@ def test_cut_off_handler_is_dead_lettered_unless_it_ends_its_attempt_itself(tmp_
 
 
 def test_supervisor_reports_the_dead_letter_without_waiting_for_the_lease(tmp_path):
-    with worker(*STOPS_AT_ONCE, "--processes", "1", "--concurrency", "1") as stopping:
+    with worker(*STOPS_AT_ONCE, "--processes", "1", "--concurrency", "1", **NO_GRACE) as stopping:
         held = start_blocking_job(tmp_path / "job", max_attempts=1)
         unstarted = enqueue("wait_for_go_file", tmp_path, max_attempts=1)
         stop(stopping)
@@ -95,7 +98,7 @@ def test_supervisor_reports_the_dead_letter_without_waiting_for_the_lease(tmp_pa
 
 @pytest.mark.parametrize("handler", ["wait_for_go_file_atomically", "wait_for_go_file_in_a_step"])
 def test_supervisor_hands_back_a_job_that_is_atomic_or_has_steps(tmp_path, handler):
-    with worker(*STOPS_AT_ONCE, "--processes", "1") as stopping:
+    with worker(*STOPS_AT_ONCE, "--processes", "1", **NO_GRACE) as stopping:
         held = start_blocking_job(tmp_path / "job", handler, max_attempts=1)
         stop(stopping)
 

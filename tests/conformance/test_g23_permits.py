@@ -55,6 +55,7 @@ from tests.support.factories import (
 )
 from tests.support.processes import wait_until
 from tests.worker import support
+from tests.worker.overrides import QUICK_TIMEOUT_GRACE
 from tests.worker.running.atomic_support import enqueue
 
 pytestmark = [
@@ -406,7 +407,7 @@ class TestWorkers:
     def test_a_handler_that_ignores_its_timeout_commits_nothing(self, level, tmp_path):
         deposit = enqueue("strict.deposit_slowly", tmp_path, timeout_seconds=0.1, max_attempts=1)
 
-        with worker(level) as running:
+        with worker(level, overrides=QUICK_TIMEOUT_GRACE) as running:
             support.wait_for_state(deposit, JobState.DEAD_LETTERED)
             (tmp_path / "go").touch()
             running.wait_for("action=late_result_refused")

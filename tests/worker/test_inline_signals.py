@@ -15,6 +15,7 @@ from tests.support import processes
 from tests.support.factories import ready_job
 from tests.support.processes import read_journal, wait_until
 from tests.worker.database_servers import query_column, server_environment
+from tests.worker.overrides import QUICK_TIMEOUT_GRACE
 from tests.worker.support import reload_job, wait_for_state
 
 pytestmark = [
@@ -182,7 +183,7 @@ def test_atomic_task_sees_its_tenant_and_a_rollback_keeps_the_receivers_write(en
 def test_task_does_not_start_if_a_receiver_has_used_up_its_timeout(enqueue, journal, tmp_path):
     late = enqueue("report_tenants", "start hangs", timeout_seconds=1, max_attempts=1)
 
-    with running_worker(concurrency=2):
+    with running_worker(concurrency=2, overrides=QUICK_TIMEOUT_GRACE):
         wait_for_state(late, JobState.DEAD_LETTERED)
         (tmp_path / "go").touch()
         wait_for_state(enqueue("report_tenants", None), JobState.SUCCEEDED)
@@ -193,7 +194,7 @@ def test_task_does_not_start_if_a_receiver_has_used_up_its_timeout(enqueue, jour
 def test_slot_is_used_again_without_the_tenant_after_an_ignored_timeout(enqueue, tmp_path):
     late = enqueue("wait_for_go_file", "acme", timeout_seconds=1, max_attempts=1)
 
-    with running_worker(concurrency=3) as process:
+    with running_worker(concurrency=3, overrides=QUICK_TIMEOUT_GRACE) as process:
         wait_for_state(late, JobState.DEAD_LETTERED)
         (tmp_path / "go").touch()
         process.wait_for("action=late_result_refused")
