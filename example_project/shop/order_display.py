@@ -20,6 +20,9 @@ CSS_CLASS_BY_STATE = {
     JobState.QUARANTINED: "bad",
 }
 
+#: How a job's cause begins once an operator has discarded the job as done by hand.
+DONE_BY_HAND = "discarded: done by hand"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobDisplay:
@@ -67,8 +70,11 @@ class JobDisplay:
         if job.job_state is JobState.READY:
             wait = (job.due_at - self.now).total_seconds()
             return [f"due in {_format_duration(wait)}" if wait > 0 else "waits for a worker"]
-        if job.started_at is None:
-            return ["never started"] if job.job_state.is_terminal else ["starting"]
+        if job.job_state.is_terminal and not job.start_number:
+            return ["never started"]
+        # A discard clears the start, and a job that is cancelled may have waited since its last attempt.
+        if job.started_at is None or job.job_state in (JobState.CANCELLED, JobState.QUARANTINED):
+            return [] if job.job_state.is_terminal else ["starting"]
         ran = ((job.finished_at or self.now) - job.started_at).total_seconds()
         return [f"took {_format_duration(ran)}" if job.finished_at else f"for {_format_duration(ran)}"]
 
@@ -146,12 +152,29 @@ class OrderCard:
     def can_be_packed(self) -> bool:
         payment = self.receipt and self.receipt.job
         may_be_paid = bool(self.order.receipt or (payment and payment.job_state is not JobState.CANCELLED))
-        return may_be_paid and not (self.parcel and self.parcel.unfinished)
+        return may_be_paid and not (self.parcel and reason_not_to_pack_again(self.parcel.job))
+
+
+def reason_not_to_pack_again(parcel: Job | None) -> str:
+    """Say why a second job must not pack an order, or return "". ``parcel`` is None if it was pruned."""
+    if parcel is None:
+        return "may have been packed long ago"
+    if not parcel.job_state.is_terminal:
+        return "is being packed already"
+    if parcel.job_state is JobState.SUCCEEDED or parcel.cause.startswith(DONE_BY_HAND):
+        return "is packed already"
+    if parcel.job_state is not JobState.CANCELLED:
+        return "has a packing job that has failed. Requeue or discard it in the admin"
+    return ""
 
 
 def _format_duration(seconds: float) -> str:
-    seconds = max(0.0, seconds)
+    """Format a duration with its two largest units."""
     if seconds < 1:
         return "under 1 s"
     minutes, rest = divmod(int(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days or hours:
+        return f"{days} d {hours} h" if days else f"{hours} h {minutes} min"
     return f"{minutes} min {rest} s" if minutes else f"{rest} s"

@@ -23,7 +23,7 @@ from django_backwave.amqp import publish
 from django_backwave.models import Job
 from shop.jobs import fulfil_large_order, pack_parcel, send_receipt, tell_customer
 from shop.models import Order
-from shop.order_display import JobDisplay, OrderCard, StepDisplay
+from shop.order_display import JobDisplay, OrderCard, StepDisplay, reason_not_to_pack_again
 
 PRICES = {"book": 1250, "lamp": 3900, "chair": 8900}  # in cents
 
@@ -153,8 +153,8 @@ def start_packing(request: HttpRequest, order_id: int) -> HttpResponse:
             messages.warning(request, f"Order {order.pk} has no receipt, and can't be packed.")
             return redirect_to_order(order)
         earlier = Job.objects.filter(pk=order.parcel_job).first()
-        if earlier is not None and not earlier.job_state.is_terminal:
-            messages.warning(request, f"Order {order.pk} is being packed already.")
+        if order.parcel_job and (reason := reason_not_to_pack_again(earlier)):
+            messages.warning(request, f"Order {order.pk} {reason}.")
             return redirect_to_order(order)
         order.parcel_job = pack_parcel.using(after=after).enqueue(order.pk).id
         order.save(update_fields=["parcel_job"])

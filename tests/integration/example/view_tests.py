@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
 from datetime import timedelta
@@ -409,6 +410,70 @@ def test_an_order_is_packed_once_at_a_time(client: Client) -> None:
     set_job_state(order.parcel_job, JobState.CANCELLED)
     client.post(reverse("shop:pack", args=[order.pk]))
     assert Job.objects.filter(name=pack_parcel.job_name).count() == 2
+
+
+@pytest.mark.parametrize("attempt", [0, 1])
+@pytest.mark.parametrize("state", [*JobState, None])
+def test_only_a_cancelled_parcel_is_packed_by_a_new_job(
+    client: Client, state: JobState | None, attempt: int
+) -> None:
+    order = place_order(client, pack="1")
+    if state is None:
+        Job.objects.filter(pk=order.parcel_job).delete()
+    else:
+        unfinished = {} if state.is_terminal else {"finished_at": None}
+        set_job_state(order.parcel_job, state, attempt=attempt, **unfinished)
+
+    buttons = re.findall(r">(Pack[a-z ]*)</button>", newest_orders_page(client))
+    client.post(reverse("shop:pack", args=[order.pk]))
+
+    is_cancelled = state is JobState.CANCELLED
+    assert buttons == (["Pack again" if attempt else "Pack"] if is_cancelled else [])
+    assert (str(Order.objects.get().parcel_job) != str(order.parcel_job)) is is_cancelled
+
+
+@pytest.mark.parametrize(("done", "says"), [(True, "is packed already"), (False, "will be packed")])
+def test_a_discarded_parcel_is_packed_again_unless_it_was_done_by_hand(
+    client: Client, done: bool, says: str
+) -> None:
+    order = place_order(client, pack="1")
+    set_job_state(order.parcel_job, JobState.DEAD_LETTERED)
+    operations.discard([order.parcel_job], done=done)
+    assert "never started" not in newest_orders_page(client)
+
+    client.post(reverse("shop:pack", args=[order.pk]))
+
+    assert says in shown_messages(client)[-1]
+
+
+@pytest.mark.parametrize(
+    ("state", "values", "facts"),
+    [
+        (JobState.CANCELLED, {"started_at": None, "unstarted": 1}, "never started"),
+        (JobState.QUARANTINED, {"started_at": None, "unstarted": 1}, "never started"),
+        (JobState.CANCELLED, {"started_at": None}, "attempt 1"),  # discarded, or requeued and cancelled
+        (JobState.DEAD_LETTERED, {"started_at": None}, "attempt 1"),  # its worker died before a heartbeat
+        (JobState.CANCELLED, {}, "attempt 1"),  # it may have waited for a retry
+        (JobState.QUARANTINED, {}, "attempt 1"),
+        (JobState.RUNNING, {"started_at": None}, "attempt 1 · starting"),
+        (JobState.DEAD_LETTERED, {}, "attempt 1 · took under 1 s"),
+    ],
+)
+def test_never_started_is_said_only_of_a_job_without_attempts(
+    client: Client, state: JobState, values: dict[str, Any], facts: str
+) -> None:
+    set_job_state(place_order(client).receipt_job, state, **values)
+
+    assert f'<span class="facts">{facts}</span>' in newest_orders_page(client)
+
+
+@pytest.mark.parametrize(("minutes", "shown"), [(125, "2 h 5 min"), (5013, "3 d 11 h")])
+def test_a_long_duration_is_shown_in_hours_or_days(client: Client, minutes: int, shown: str) -> None:
+    now = timezone.now()
+    times = {"started_at": now - timedelta(minutes=minutes), "finished_at": now}
+    set_job_state(place_order(client).receipt_job, JobState.SUCCEEDED, **times)
+
+    assert f"took {shown}" in newest_orders_page(client)
 
 
 @pytest.mark.parametrize(
