@@ -15,21 +15,27 @@ from django_backwave.admin.common import display
 from django_backwave.admin.common.links import link_or_text
 from django_backwave.admin.common.table import COUNT_COLUMN, TEXT_COLUMN, Table
 from django_backwave.base.durations import format_duration
+from django_backwave.core.limiting.limits import limit_of
 from django_backwave.core.states import JobState
 from django_backwave.core.tally import OTHER, Span, percentile, start_of_minute
 from django_backwave.models.job import STATE_LABELS
 from django_backwave.monitoring.needs_attention import BADGE_LABELS, badge_colour, queue_badges
 from django_backwave.monitoring.reads.backlog import Backlog
 from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
+from django_backwave.monitoring.reads.waits.lane_waits import WaitCause
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.queues import BoundedCount
+
+#: The maximum number of stopped limits and tenants that a queue's row names.
+MAX_STOPPED_LANES_SHOWN = 5
 
 
 class QueueTableBuilder:
     """Builds the table of queues with their job counts.
 
     ``jobs_url`` returns the URL of a filtered job list, or "" if the user may not view jobs.
-    ``charts_link`` renders a link to a queue's charts.
+    ``charts_link`` renders a link to a queue's charts. ``shows_tenants`` says whether the user may see the
+    tenants of limits, which are made from arguments.
     """
 
     def __init__(
@@ -38,9 +44,10 @@ class QueueTableBuilder:
         jobs_url: Callable[[Mapping[str, str]], str],
         *,
         charts_link: Callable[[str], str] | None = None,
+        shows_tenants: bool = False,
     ) -> None:
         self._metrics, self._jobs_url = metrics, jobs_url
-        self._charts_link = charts_link
+        self._charts_link, self._shows_tenants = charts_link, shows_tenants
         self._last_hour = metrics.recent_range(60, Span.MINUTE)
         self._run_stats_by_queue = tally.stats_by_queue(self._last_hour, using=metrics.using)
         self._badges_by_queue = queue_badges(metrics)
@@ -80,14 +87,17 @@ class QueueTableBuilder:
             partial(self._job_count_link, queue),
         )
         due_for = [metrics.ready_queues[queue][0]] if backlog.due.value else []
-        limited_for = [each.age for each in metrics.lane_waits if each.queue == queue]
+        limited_for = [each.age for each in metrics.lane_waits_with_paused if each.queue == queue]
         more_running = metrics.running.total() >= ReadBounds().waiting
         since = start_of_minute(self._last_hour.start).isoformat(timespec="minutes")
         title = link_or_text(self._jobs_url({"queue": queue}), queue)
         if self._charts_link:
             title = format_html("{} {}", title, self._charts_link(queue))
         return [
-            name_with_badges(title, self._badges_by_queue.get(queue, ())),
+            _add_captions_below(
+                name_with_badges(title, self._badges_by_queue.get(queue, ())),
+                self._stopped_lane_captions(queue),
+            ),
             _add_captions_below(link(backlog.due, waits="due"), _oldest_age_captions(due_for)),
             link(backlog.later, waits="later"),
             _add_captions_below(link(backlog.limited, waits="limited"), _oldest_age_captions(limited_for)),
@@ -103,6 +113,17 @@ class QueueTableBuilder:
                 _run_time_captions(run_stats),
             ),
         ]
+
+    def _stopped_lane_captions(self, queue: str) -> list[str]:
+        """Name the stopped limits and tenants that have waiting jobs, each with a link to these jobs."""
+        waits = [each for each in self._metrics.lane_waits_with_paused if each.queue == queue]
+        gates = (gate for wait in waits if wait.cause is WaitCause.STOPPED for gate in wait.gates)
+        names = sorted({gate if self._shows_tenants else limit_of(gate) for gate in gates})
+        captions: list[str] = []
+        for name in names[:MAX_STOPPED_LANES_SHOWN]:
+            url = self._jobs_url({"waits": "limited", "queue": queue, "lane": name})
+            captions.append(format_html(_("jobs wait for {limit}"), limit=link_or_text(url, name)))
+        return [*captions, display.and_n_more_text(len(names) - MAX_STOPPED_LANES_SHOWN)]
 
     def _job_count_link(self, queue: str, number: BoundedCount, **filters: str) -> str:
         link = link_or_text(self._jobs_url({**filters, "queue": queue}), number)

@@ -158,6 +158,7 @@ def _add_metrics_context(context: dict[str, Any], metrics: Metrics, viewer: Over
         metrics,
         lambda query: viewer.url("job", "changelist", query=query),
         charts_link=partial(charts_link, viewer.request, "queue"),
+        shows_tenants=viewer.may_view("payload"),
     )
     queues, section = table.queues(), ExpandableSection(viewer.request, "queues", tables.COLLAPSED_ROWS)
     backlogs = metrics.backlogs(queues[: section.row_limit])

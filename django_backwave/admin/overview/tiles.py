@@ -1,14 +1,16 @@
 """The overview's five summary tiles."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from operator import itemgetter
 from typing import NamedTuple
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_backwave.base.durations import NO_VALUE, format_duration
+from django_backwave.base.durations import format_duration
 from django_backwave.monitoring.reads.backlog import Backlog
 from django_backwave.monitoring.reads.metrics import Metrics
+from django_backwave.monitoring.reads.waits.lane_waits import WaitCause
 from django_backwave.store.reads import tally
 from django_backwave.store.reads.queues import BoundedCount
 
@@ -34,7 +36,6 @@ def summary_tiles(
     """
     done, failed, *_times = tally.Totals.sum(last_hour)
     share = failed / max(1, done + failed)
-    age, queue = max(((age, queue) for queue, age in metrics.due_ages.items()), default=(0.0, ""))
     (busy, slots), workers = metrics.slots, len(metrics.workers)
     rest = BoundedCount(more=not metrics.ready_queues.keys() <= backlogs.keys())
     return [
@@ -49,12 +50,7 @@ def summary_tiles(
             _("%(share)s of all attempts") % {"share": format_percent(share)},
             "failing" in violated_rules,
         ),
-        SummaryTile(
-            _("Oldest due job"),
-            format_duration(age) if queue else NO_VALUE,
-            queue,
-            bool(queue and violated_rules & {"late", "no-worker", "unserved", "unserved-lane"}),
-        ),
+        _oldest_due_job_tile(metrics, violated_rules),
         SummaryTile(
             _("Slots in use"),
             _("%(busy)d of %(slots)d") % {"busy": busy, "slots": slots},
@@ -67,6 +63,32 @@ def summary_tiles(
             _describe_due_now(metrics, backlogs),
         ),
     ]
+
+
+def _oldest_due_job_tile(metrics: Metrics, violated_rules: set[str]) -> SummaryTile:
+    """Show the longest wait of a due job, with its queue, and say if a pause or a limit holds the job back.
+
+    While jobs lack a worker, the tile is red and shows the oldest of those, because it needs attention.
+    """
+    waits = [(age, queue) for queue, age in metrics.due_ages.items()]
+    lacks_worker = bool(waits and violated_rules & {"late", "no-worker", "unserved", "unserved-lane"})
+    # Of equal ages, the first one wins.
+    oldest = max([*waits, *_waits_behind_limits_and_pauses(metrics)], key=itemgetter(0), default=(None, ""))
+    age, caption = max(waits) if lacks_worker else oldest
+    if age != oldest[0]:
+        caption = _("%(queue)s; older jobs are paused or under a limit") % {"queue": caption}
+    return SummaryTile(_("Oldest due job"), format_duration(age), caption, lacks_worker)
+
+
+def _waits_behind_limits_and_pauses(metrics: Metrics) -> Iterator[tuple[float, str]]:
+    """Yield ages with their captions. The paused jobs come last, and their ages may repeat earlier ones."""
+    for wait in metrics.lane_waits:
+        is_stopped = wait.cause is WaitCause.STOPPED
+        text = _("%(queue)s, limit stopped") if is_stopped else _("%(queue)s, under a limit")
+        yield wait.age, text % {"queue": wait.queue}
+    in_lanes = ((wait.queue, wait.age) for wait in metrics.lane_waits_with_paused)
+    for queue, age in (*metrics.due_ages_with_paused.items(), *in_lanes):
+        yield age, _("%(queue)s, paused") % {"queue": queue}
 
 
 def _describe_due_now(metrics: Metrics, backlogs: Mapping[str, Backlog]) -> str:

@@ -339,6 +339,13 @@ class Metrics:
         )
 
     @cached_property
+    def lane_waits_with_paused(self) -> list[LaneWait]:
+        """Like ``lane_waits``, but including the jobs that are paused."""
+        if not (self.queues_with_lanes and any(self.paused)):
+            return self.lane_waits
+        return lane_waits.find_longest_waits(self.at, Pauses(frozenset(), frozenset()), using=self.using)
+
+    @cached_property
     def oldest_released_jobs(self) -> list[unroutable.ReleasedJob]:
         """For each queue and job name, the job that workers have kept returning to the queue for longest."""
         return unroutable.find_oldest_released_jobs(

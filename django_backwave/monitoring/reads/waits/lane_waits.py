@@ -3,7 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
 from functools import cache, partial
@@ -65,6 +65,7 @@ class LaneWait:
 
     ``stands_still`` means that the limit is full and its running jobs make no progress. Such a wait is listed
     separately, so that a longer wait of a busy tenant can't hide a tenant whose jobs hang.
+    ``gates`` has ``gate``, and then the limit's other tenants whose jobs wait for the same cause.
     """
 
     queue: str
@@ -75,6 +76,7 @@ class LaneWait:
     job_id: UUID
     closed_until: datetime | None = None
     stands_still: bool = False
+    gates: list[str] = field(default_factory=list, compare=False)
 
     def full_limit_reason(self) -> Reason:
         """Return the ``Reason`` which says that the limit is full, and for how long jobs have waited."""
@@ -181,7 +183,7 @@ def _longest_waits_of_first_jobs(
             and cause is WaitCause.FULL
             and not stalls.is_limit_progressing(gate, queue, age),
         )
-        longest.setdefault((queue, wait.limit, cause, wait.stands_still), wait)
+        longest.setdefault((queue, wait.limit, cause, wait.stands_still), wait).gates.append(name)
     return list(longest.values())
 
 
