@@ -1,10 +1,12 @@
 """Builds links within the current admin site, which may not have registered every page."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from django.contrib.admin import AdminSite
 from django.contrib.admin.utils import quote
+from django.db.models import Model
 from django.http import HttpRequest, QueryDict
 from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
@@ -12,6 +14,7 @@ from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
 
 from django_backwave.admin.lazy_imports import lazy_module
+from django_backwave.models import Job
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
@@ -26,6 +29,26 @@ def admin_url(page: str, *keys: Any, site: str, query: QueryDict | Mapping[str, 
         return reverse(name, args=args, current_app=site, query=query)
     except NoReverseMatch:
         return ""
+
+
+def may_view_list(request: HttpRequest, site: AdminSite, model: type[Model]) -> bool:
+    """Whether the site has a list of this model, and lets the user open it."""
+    return site.is_registered(model) and site.get_model_admin(model).has_view_permission(request)
+
+
+def viewable_job_urls(
+    request: HttpRequest, site: AdminSite, job_ids: Iterable[UUID | None]
+) -> dict[Any, str]:
+    """Return the URLs of those of the jobs that still exist, and whose pages the user may open."""
+    if not may_view_list(request, site, Job):
+        return {}
+    job_admin = site.get_model_admin(Job)
+    jobs = job_admin.get_queryset(request).filter(pk__in=set(filter(None, job_ids))).order_by()
+    return {
+        job.pk: admin_url("job_change", job.pk, site=site.name)
+        for job in jobs.defer(*getattr(job_admin, "list_defer", ()))
+        if job_admin.has_view_permission(request, job)
+    }
 
 
 def link_or_text(url: str, text: Any) -> SafeString:
