@@ -145,7 +145,7 @@ class Browser:
 
     @contextmanager
     def holding_refreshes(self) -> Iterator[None]:
-        """Keep the admin's pages that this tab opens from refreshing. A job's page would lose its message."""
+        """Keep the admin's pages that this tab opens from refreshing."""
         added = self.command("Page.addScriptToEvaluateOnNewDocument", source=HOLD_TIMERS)
         try:
             yield

@@ -63,3 +63,36 @@ def add_busy_week():
             name=print_label.job_name, queue="labels", worker="web2:977:5e1f03aa", lease=600, now=None
         )
     operations.pause(queue="reports")
+
+
+LONG_NAME = (
+    "shop.accounting.integrations.payment_providers.reconcile_outstanding_invoices_of_all_subsidiaries"
+)
+LONG_QUEUE = "accounting_reconciliation_high_priority_european_subsidiaries"
+LONG_WORKER = "workeraccountingreconciliation7d9f8b6c5dx2k4p.eucentral1.compute.internal:4211:9c41d7b2"
+LONG_WORD = "OutstandingInvoiceReconciliationProviderUnavailable"
+
+
+@transaction.atomic
+def add_long_names():
+    """Fill each page with names that have no place to wrap. The worker leaves these jobs alone."""
+    actor, now = "maximiliane.musterfrau.schmidt@accounting.subsidiary.example.com (id 4711)", timezone.now()
+    long = {"name": LONG_NAME, "queue": LONG_QUEUE}
+    give_up(LONG_NAME, LONG_WORD, 12, LONG_QUEUE)
+    operations.discard([Job.objects.filter(name=LONG_NAME).first().pk], note=LONG_WORD * 3, actor=actor)
+    register_live_worker(LONG_WORKER, queues=[LONG_QUEUE], names=[LONG_NAME], concurrency=200, now=None)
+    running = claimed_job(**long, worker=LONG_WORKER, lease=3600, now=None)
+    progress = {"done": 1234567, "total": 7654321, "message": LONG_WORD * 2, "at": now.isoformat()}
+    Job.objects.filter(pk=running.job_id).update(started_at=now - timedelta(days=3), progress=progress)
+    label = jobs.count_pieces_sold.using(queue_name=QUEUE_WITHOUT_WORKER)
+    label.using(after=running.job_id).enqueue(LONG_WORD * 2)
+    label.using(key=LONG_WORD * 2, tags=[LONG_WORD[:50]]).enqueue(LONG_WORD)
+    for _ in range(2):
+        label.using(sequence=LONG_WORD).enqueue(LONG_WORD)
+    for _ in range(55):
+        ready_job(**long, now=now - timedelta(days=3))
+    operations.pause(queue=LONG_QUEUE, actor=actor)
+    operations.pause(name=LONG_NAME, actor=actor)
+    schedules.put(LONG_QUEUE, jobs.take_once, "0 7 29 feb *", args=[1], actor=actor)
+    operations.set_limit("gateway", at_once=5, actor=actor)
+    Outgoing.objects.create(sequence=LONG_WORD, message={"routing_key": LONG_NAME}, created_at=now)

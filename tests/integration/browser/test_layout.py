@@ -3,6 +3,7 @@
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
+from selenium.webdriver.common.by import By
 
 from tests.integration.browser.support import (
     log_in,
@@ -11,9 +12,44 @@ from tests.integration.browser.support import (
     receipt_selector,
     wait_for_state,
 )
+from tests.integration.example.shop_process import running_shop
 from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
+
+
+#: Returns the elements whose content is cut off, scrolls sideways or spills. `.bw-line` is cut on purpose.
+FIND_OVERFLOWS = """
+return [...document.querySelectorAll("#content :not(svg *, .bw-line, .bw-aloud, .visually-hidden)")]
+  .filter((each) => each.clientWidth && each.scrollWidth > each.clientWidth + 2)
+  .map((each) => `${each.tagName}.${each.className} in #${each.closest("[id]").id}`);
+"""
+
+LONG_TAG = "OutstandingInvoiceReconciliationProviderUnavailabl"
+
+#: Each page is an address, and then the texts of the links that lead from there to the page.
+PAGES_WITH_LONG_NAMES = [
+    *([model] for model in ("", "job/", "action/", "key/", "lease/", "worker/", "limit/", "pause/")),
+    *([model] for model in ("schedule/", "outgoing/", "limit/gateway/change/")),
+    ["job/matching/cancel/?name=accounting"],
+    ["job/?state=dead-lettered&name=accounting", "…"],
+    ["job/?state=dead-lettered&name=accounting", "…", "Discard job"],
+    ["job/?state=cancelled&name=accounting", "…"],
+    ["job/?state=running&name=accounting", "…"],
+    [f"job/?tag={LONG_TAG}", "…"],
+    [f"job/?tag={LONG_TAG}", "…", "Enqueue a copy"],
+    ["worker/", "workeraccounting"],
+    ["schedule/", "accounting_"],
+]
+
+
+@pytest.fixture(scope="module")
+def shop_with_long_names(tmp_path_factory):
+    with running_shop(tmp_path_factory.mktemp("long-names")) as shop:
+        shop.run(
+            "from tests.integration.browser.sample_incidents import *; add_busy_week(); add_long_names()"
+        )
+        yield shop
 
 
 def get_css_property(browser, css, name):
@@ -65,6 +101,39 @@ def test_a_rows_buttons_are_in_view_without_scrolling_sideways(browser, shop, pa
 
     assert buttons
     assert max(each["x"] + each["width"] for each in buttons) <= min(width, edge["x"] + edge["width"])
+
+
+@pytest.mark.parametrize("route", PAGES_WITH_LONG_NAMES, ids=" > ".join)
+def test_long_names_cut_nothing_off_and_push_nothing_out_of_sight(browser, shop_with_long_names, route):
+    address, *links = route
+    with browser.holding_refreshes():
+        open_in_admin(browser, shop_with_long_names, f"django_backwave/{address}")
+        for text in links:
+            with browser.another_page():
+                browser.one("#content").find_element(By.PARTIAL_LINK_TEXT, text).click()
+
+    for width in (390, 1024, 1440):
+        with browser.at_width(width):
+            assert browser.overflow() <= 0, width
+            assert browser.script(FIND_OVERFLOWS) == [], width
+
+
+def test_a_jobs_page_keeps_its_message_when_it_follows_the_job(browser, shop):
+    with browser.holding_refreshes(), shop.slow_gateway():
+        job = receipt_selector(place_order(browser, shop))
+        wait_for_state(browser, job, "running")
+        browser.open(browser.one(f"{job} .more a").get_attribute("href"))
+        log_in(browser, shop)
+        browser.click(".bw-danger")
+        message = browser.text(".messagelist")
+        assert "running" in browser.text(".bw-identity")
+
+    def has_followed():
+        browser.script("return window.tick.call()")
+        return "running" not in browser.text(".bw-identity")
+
+    browser.wait(has_followed, "the job's end")
+    assert [each.text for each in browser.all(".messagelist")] == [message]
 
 
 def test_custom_pages_use_the_admins_breadcrumb_and_table_styles(browser, shop):

@@ -49,7 +49,7 @@ class AttemptsSection:
     """A job's attempts, ready for the template.
 
     The browser refreshes the ``latest`` attempt at an interval of ``every`` seconds, or never if that is
-    None. ``stage`` is the job's state and attempt number; when it changes, the whole page is reloaded.
+    None. ``stage`` is the job's state and attempt number; when it changes, the whole page is renewed.
     """
 
     latest: AttemptDisplay | None
