@@ -14,7 +14,8 @@ from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.safestring import SafeString
 
 from django_backwave.admin.lazy_imports import lazy_module
-from django_backwave.models import Job
+from django_backwave.core.text.user_input import find_job_ids
+from django_backwave.models import Action, Job
 
 if TYPE_CHECKING:
     from django_backwave.admin.common import display
@@ -49,6 +50,13 @@ def viewable_job_urls(
         for job in jobs.defer(*getattr(job_admin, "list_defer", ()))
         if job_admin.has_view_permission(request, job)
     }
+
+
+def job_id_of_action(action: Action) -> UUID | None:
+    """Return the id of an action's job. *Run now* on a schedule stores the id of its job as the detail."""
+    if action.schedule and action.verb == "run_now":
+        return min(find_job_ids(action.detail or "")[0], default=None)
+    return action.job_id
 
 
 def link_or_text(url: str, text: Any) -> SafeString:
