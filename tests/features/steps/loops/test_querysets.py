@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from django.contrib.auth.models import Group, User
 from django.db import connection
-from django.db.models import Count, OuterRef, Subquery, Window
+from django.db.models import Count, OuterRef, QuerySet, Subquery, Window
 from django.db.models.functions import RowNumber
 from django.test.utils import CaptureQueriesContext
 
@@ -29,6 +29,19 @@ def test_each_batch_passes_full_lists_and_never_an_empty_one(workflow, count):
 
     assert workflow.end == ("succeeded", count)
     assert [len(batch) for batch in batches] == {0: [], 1: [1], 3: [3], 4: [3, 1]}[count]
+
+
+def test_atomic_loop_does_not_read_its_rows_through_an_overridden_first(workflow):
+    class NoFirst(QuerySet):
+        def first(self):
+            return None
+
+    create_accounts(3)
+    visited = []
+
+    workflow.start(lambda context: context.each("book", NoFirst(Account), visited.append, atomic=True))
+
+    assert visited == list(Account.objects.order_by("pk"))
 
 
 @pytest.mark.parametrize("model", [Voucher, GiftVoucher])
