@@ -72,6 +72,13 @@ def test_older_worker_that_has_just_ended_only_delays_the_start(meanwhile, caplo
     assert f"action=waiting_to_start worker={NAME} version=1.2.0" in caplog.text
 
 
+def test_dead_older_worker_whose_row_is_dated_in_the_future_only_delays_the_start(meanwhile):
+    write_worker_row()
+    meanwhile += [lambda: None] * 30
+
+    older_workers.refuse_older_workers("default")
+
+
 def test_long_dead_older_worker_does_not_delay_the_start(meanwhile, caplog):
     write_worker_row()
     fall_silent()
