@@ -17,7 +17,7 @@ from django.utils import timezone
 
 import django_backwave
 from django_backwave import operations, schedules
-from django_backwave.models import Job, JobSequence, SequenceEntry, Worker
+from django_backwave.models import Action, Job, JobSequence, SequenceEntry, Worker
 from django_backwave.monitoring.doctor import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
@@ -25,6 +25,7 @@ from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url, staff_client
 from tests.app.jobs import add
 from tests.monitoring.doctor.support import register_live_worker, run_doctor
+from tests.store.latches.support import FATAL, enqueue_job, job_states, settle_job, start_job, sweep
 from tests.support.factories import claim
 
 pytestmark = [
@@ -223,3 +224,28 @@ def test_mysql_error_is_classified_by_errno_even_if_it_has_a_sqlstate():
         cursor.execute("SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1927")  # "Connection was killed"
 
     assert may_have_been_applied(raised.value)
+
+
+@pytest.mark.parametrize("administrator", [[Action]], indirect=True)
+@pytest.mark.parametrize(
+    ("granted", "entries"), [("SELECT", 0), ("INSERT", 0), ("DELETE", 0), ("SELECT, INSERT", 2)]
+)
+def test_sweep_and_settle_cancel_children_whatever_the_rights_on_the_audit_log(
+    administrator, granted, entries
+):
+    waiting, running = enqueue_job(), enqueue_job()
+    children = enqueue_job(waiting), enqueue_job(running)
+    attempt = start_job(running)
+    table, user = Action._meta.db_table, connection.settings_dict["USER"]
+    with administrator.cursor() as cursor:
+        cursor.execute(f"GRANT ALL ON {table} TO {user}")
+        operations.cancel([waiting.id, running.id], actor="ana")
+        cursor.execute(f"REVOKE ALL ON {table} FROM {user}")
+        cursor.execute(f"GRANT {granted} ON {table} TO {user}")
+
+        settle_job(attempt, FATAL)
+        sweep()
+
+        cursor.execute(f"GRANT ALL ON {table} TO {user}")
+    assert job_states(running, *children) == "cancelled cancelled cancelled"
+    assert Action.objects.filter(result="cancelled through a parent").count() == entries

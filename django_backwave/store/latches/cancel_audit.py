@@ -7,6 +7,7 @@ from django.db.models import Expression
 from django.db.models.functions import Coalesce
 
 from django_backwave.models import Action
+from django_backwave.store.database.privileges import is_insert_denied, is_read_denied
 from django_backwave.store.latches import queries
 
 #: The ``result`` of such a child's Action.
@@ -19,6 +20,9 @@ def build_actions(parent_by_child: Mapping[UUID, UUID], at: Expression, using: s
     Call this before the children are cancelled, and insert the Actions afterwards. Each is then no older than
     its job's end, and so passes the actor on to the grandchildren.
     """
+    # A worker's database user needs no privilege on the audit log, and its sweeps must go on without one.
+    if is_read_denied(Action, using=using) or is_insert_denied(Action, using=using):
+        return []
     # An older Action belongs to a cancel that a requeue has undone.
     cancelled_at = Coalesce(
         queries.related_job_column("job_id", "cancel_requested_at"),
