@@ -75,11 +75,11 @@ def wait_token(job: Job, wait: Wait) -> str:
 
 
 def would_end_unconfirmed_wait(form: QueryDict, job: Job) -> bool:
-    """Whether the job has a sleep or parts that the posted page has not asked about.
+    """Whether the job has a wait that the posted page has not asked about.
 
-    These waits begin in a handler, so they can begin while a page is open. A script sends neither field.
+    A handler, or a parent's requeue, can begin a wait while a page is open. A script sends neither field.
     """
     if "unconfirmed" not in form and SHOWN_FIELD not in form:
         return False
     wait = find_wait(job)
-    return wait in (Wait.PARTS, Wait.SLEEP) and form.get(SHOWN_FIELD) != wait_token(job, wait)
+    return wait is not None and form.get(SHOWN_FIELD) != wait_token(job, wait)

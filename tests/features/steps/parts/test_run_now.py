@@ -46,9 +46,9 @@ def test_button_from_before_the_wait_asks_for_confirmation(admin_client):
     assert Job.objects.get(pk=result.id).state == JobState.WAITING
 
 
-def test_outdated_button_still_frees_a_child_without_parts(admin_client):
+def test_script_frees_a_child_without_a_question(admin_client):
     child = square.using(after=square.enqueue(1)).enqueue(2)
 
-    admin_client.post(reverse("admin:django_backwave_job_run_now", args=[child.id]), {"unconfirmed": "1"})
+    admin_client.post(reverse("admin:django_backwave_job_run_now", args=[child.id]))
 
     assert Job.objects.get(pk=child.id).state == JobState.READY
