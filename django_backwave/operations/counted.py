@@ -127,13 +127,12 @@ class ChangedBatch(NamedTuple):
 
 
 class ChangedJobs(NamedTuple):
-    """The results of a confirmed change, and the counted jobs that had left the selection by then.
+    """The results of a confirmed change. A counted job that had left the selection by then has none.
 
     ``effects`` are those on other jobs at the time of the change, and may differ from those at the count.
     """
 
     results: dict[UUID, Enum]
-    no_longer_matching: list[UUID]
     effects: Effects
 
 
@@ -168,13 +167,12 @@ class CountedJobs:
             matching |= self.selection.visible & CANCELLED_BY_PARENT
         verb, using = self.selection.verb, self.selection.using
         still_matching = bulk.matching_ids(Job.objects.using(using).filter(matching), self.job_ids)
-        effects = predict_effects(verb, still_matching, options, using=using)
+        effects = predict_effects(verb, still_matching, options, for_answer=True, using=using)
         results: dict[UUID, Enum] = {}
         for batch_results in _change_in_batches(self.selection, self.job_ids, matching, options):
             after_batch(batch_results)
             results |= batch_results
-        left = [job_id for job_id in self.job_ids if job_id not in results]
-        return ChangedJobs(results, left, effects.not_covered_by(verb, results))
+        return ChangedJobs(results, effects.not_covered_by(verb, results))
 
 
 def _change_in_batches(

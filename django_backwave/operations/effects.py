@@ -29,7 +29,7 @@ from django_backwave.store.latches import add, descendants, queries, unblock
 from django_backwave.store.operate import outdated_generations, refusals
 from django_backwave.store.sequences.heads import entries_with_job_state, job_state
 
-#: A search for waiting descendants stops after this many jobs, or this many levels, which cost a query each.
+#: A search for descendants stops after this many jobs, or this many levels, which cost a query each.
 MAX_DESCENDANTS = 10_000
 MAX_LEVELS = 200
 
@@ -62,16 +62,20 @@ class Effect(Enum):
     WAITS_AGAIN = auto()
 
 
+_EFFECTS_OF_REQUEUE = frozenset({Effect.RESTORED, Effect.STAYS_CANCELLED, Effect.WAITS_AGAIN})
+_EFFECTS_OF_END = frozenset(Effect) - _EFFECTS_OF_REQUEUE
+
+
 @dataclass(frozen=True, slots=True)
 class Effects:
     """The other jobs that a change reaches.
 
-    ``exact`` is False if a search stopped at a bound, so there may be more. ``depends_on_running_job`` is
-    True if a job is only asked to stop, and may succeed instead.
+    ``undercounted`` has the effects whose search stopped at a bound, so that more jobs may have them.
+    ``depends_on_running_job`` is True if a job is only asked to stop, and may succeed instead.
     """
 
     by_job: Mapping[UUID, Effect] = field(default_factory=dict)
-    exact: bool = True
+    undercounted: frozenset[Effect] = frozenset()
     depends_on_running_job: bool = False
 
     def __or__(self, other: Effects) -> Effects:
@@ -79,7 +83,9 @@ class Effects:
         for job_id, effect in other.by_job.items():
             by_job[job_id] = min(effect, by_job.get(job_id, effect), key=lambda each: each.value)
         return Effects(
-            by_job, self.exact and other.exact, self.depends_on_running_job or other.depends_on_running_job
+            by_job,
+            self.undercounted | other.undercounted,
+            self.depends_on_running_job or other.depends_on_running_job,
         )
 
     def counts(self) -> dict[Effect, int]:
@@ -94,7 +100,7 @@ class Effects:
     def without(self, job_ids: Container[UUID]) -> Effects:
         """Leave out these jobs."""
         by_job = {job_id: effect for job_id, effect in self.by_job.items() if job_id not in job_ids}
-        return Effects(by_job, self.exact, self.depends_on_running_job)
+        return Effects(by_job, self.undercounted, self.depends_on_running_job)
 
     def not_covered_by(self, verb: str, results: Mapping[UUID, Enum]) -> Effects:
         """Return the predicted effects that an operation's real results don't state or contradict."""
@@ -105,20 +111,31 @@ class Effects:
 
 
 def predict_effects(
-    verb: str, job_ids: Collection[UUID], options: Mapping[str, object], *, using: str
+    verb: str,
+    job_ids: Collection[UUID],
+    options: Mapping[str, object],
+    *,
+    for_answer: bool = False,
+    using: str,
 ) -> Effects:
-    """Return what an operation with these ``options`` would do to other jobs, if it were made now."""
+    """Return what an operation with these ``options`` would do to other jobs, if it were made now.
+
+    With ``for_answer``, the prediction is only right once ``not_covered_by`` has applied the real results.
+    """
     accepted = {"cancel": UNFINISHED, "discard": GIVEN_UP, "requeue": REQUEUEABLE}.get(verb)
     if accepted is None:
         return Effects()
     states = {pk: state for pk, state in queries.states_by_id(job_ids, using).items() if state in accepted}
     if verb == "requeue":
         requeued = _requeueable_jobs(states, spare_outdated=bool(options.get("spare_outdated")), using=using)
-        effects = _restored_descendants(requeued, using)
-        effects |= _reblocked_children(requeued | effects.jobs_with(Effect.RESTORED), using)
+        effects = _cancelled_descendants(requeued, using)
+        # The results will name the restored jobs, but not those of their children that wait again.
+        if not for_answer or _reblocked_children(effects.by_job, using).by_job:
+            effects = _predict_restores(effects, requeued, key_takers=requeued, using=using)
+        effects |= _reblocked_children(requeued, using)
     elif options.get("done"):
-        effects = _waiting_descendants(states, SUCCEEDED, using) | _restored_descendants(set(states), using)
-        effects |= _reblocked_children(effects.jobs_with(Effect.RESTORED), using)
+        effects = _waiting_descendants(states, SUCCEEDED, using)
+        effects |= _predict_restores(_cancelled_descendants(states, using), states, using=using)
         effects |= _later_jobs_in_sequences(set(states), using)
     else:
         effects = _waiting_descendants(states, CANCELLED, using, is_discard=verb == "discard")
@@ -136,7 +153,7 @@ def _waiting_descendants(
         found = Effects()
         for batch in batched(level, queries.BATCH_SIZE):
             if len(effects.by_job) + len(found.by_job) >= MAX_DESCENDANTS:
-                return effects | found | Effects(exact=False)
+                return effects | found | Effects(undercounted=_EFFECTS_OF_END)
             found |= _waiting_children(batch, end, using, is_discard=is_discard).without(job_ids)
         effects |= found
         level = found.jobs_with(Effect.CANCELLED) - seen
@@ -144,7 +161,7 @@ def _waiting_descendants(
             return effects
         seen |= level
         end, is_discard = CANCELLED, False
-    return effects | Effects(exact=False)
+    return effects | Effects(undercounted=_EFFECTS_OF_END)
 
 
 def _waiting_children(parent_ids: Collection[UUID], end: int, using: str, *, is_discard: bool) -> Effects:
@@ -169,12 +186,14 @@ def _waiting_children(parent_ids: Collection[UUID], end: int, using: str, *, is_
     by_job |= {
         each.child_id: Effect.CANCELLED for each in unblock.cancelling_latches(failed, with_parts, using)
     }
-    return Effects(by_job, exact=len(rows) < _MAX_LATCHES)
+    return Effects(by_job, frozenset() if len(rows) < _MAX_LATCHES else _EFFECTS_OF_END)
 
 
 def _descendants_of_failed_waits(job_ids: Collection[UUID], using: str) -> Effects:
     found = _waiting_descendants(job_ids, JobState.DEAD_LETTERED, using)
-    return Effects(dict.fromkeys(found.by_job, Effect.AFTER_FAILED_WAIT), found.exact)
+    return Effects(
+        dict.fromkeys(found.by_job, Effect.AFTER_FAILED_WAIT), found.undercounted & {Effect.AFTER_FAILED_WAIT}
+    )
 
 
 def _later_jobs_in_sequences(leaving_ids: set[UUID], using: str) -> Effects:
@@ -193,7 +212,7 @@ def _later_jobs_in_sequences(leaving_ids: set[UUID], using: str) -> Effects:
             if position > first_leaving[sequence_id] and state == WAITING and job_id not in leaving_ids:
                 by_job[job_id] = Effect.MOVES_UP
         if len(rows) == limit or len(by_job) >= MAX_DESCENDANTS:
-            return Effects(by_job, exact=False)
+            return Effects(by_job, frozenset({Effect.MOVES_UP}))
     return Effects(by_job)
 
 
@@ -203,17 +222,43 @@ def _requeueable_jobs(job_ids: Collection[UUID], *, spare_outdated: bool, using:
     return set(job_ids).difference(spared, *existing_jobs.find_blocked_by_key(job_ids, using=using))
 
 
-def _restored_descendants(parent_ids: set[UUID], using: str) -> Effects:
-    """Return the jobs that these parents' failure has cancelled, and whether they would be requeued."""
-    if not (found := set(descendants.cancelled_descendants(parent_ids, using=using)) - parent_ids):
-        return Effects()
-    outdated = outdated_generations.find_outdated(found, using=using)
-    refused = {*refusals.predict_for_requeue(found, using=using), *outdated}
+def _cancelled_descendants(parent_ids: Collection[UUID], using: str) -> Effects:
+    """Return the jobs that these parents' failure has cancelled, as if none of them were requeued."""
+    children = descendants.latches_of_cancelled_children(using).values_list("child_id", flat=True).distinct()
+    found, level = set[UUID](), set(parent_ids)
+    for _ in range(MAX_LEVELS):
+        batches, level = batched(level, queries.BATCH_SIZE), set()
+        for batch in batches:
+            if len(found) + len(level) < MAX_DESCENDANTS:
+                level |= set(children.filter(parent_id__in=batch)[:MAX_DESCENDANTS]) - found
+        found |= level
+    is_complete = not level and len(found) < MAX_DESCENDANTS
+    by_job = dict.fromkeys(found, Effect.STAYS_CANCELLED)
+    return Effects(by_job, frozenset() if is_complete else _EFFECTS_OF_REQUEUE).without(parent_ids)
+
+
+def _predict_restores(
+    cancelled: Effects, parent_ids: Collection[UUID], *, key_takers: Collection[UUID] = (), using: str
+) -> Effects:
+    """Decide which ``cancelled`` descendants are requeued. ``key_takers`` are requeued before them."""
+    if not (found := cancelled.by_job.keys()):
+        return cancelled
+    refused = {
+        *refusals.predict_for_requeue(found, using=using),
+        *outdated_generations.find_outdated(found, using=using),
+        *outdated_generations.find_outdated(key_takers, using=using).values(),
+    }
     restored = descendants.restorable_jobs(found - refused, requeued=parent_ids, using=using)
-    return Effects(dict.fromkeys(found, Effect.STAYS_CANCELLED) | dict.fromkeys(restored, Effect.RESTORED))
+    # Past the bound, a parent that seems to stay cancelled may be one that the search has not reached.
+    staying = cancelled.without(found - refused) if cancelled.undercounted else cancelled
+    return staying | Effects(dict.fromkeys(restored, Effect.RESTORED)) | _reblocked_children(restored, using)
 
 
 def _reblocked_children(parent_ids: Collection[UUID], using: str) -> Effects:
-    batches = batched(parent_ids, queries.BATCH_SIZE)
-    children = (pk for batch in batches for pk in add.children_freed_by_failure(batch, using=using))
-    return Effects(dict.fromkeys(children, Effect.WAITS_AGAIN))
+    by_job: dict[UUID, Effect] = {}
+    for batch in batched(parent_ids, queries.BATCH_SIZE):
+        children = add.children_freed_by_failure(batch, limit=MAX_DESCENDANTS, using=using)
+        by_job |= dict.fromkeys(children, Effect.WAITS_AGAIN)
+        if len(by_job) >= MAX_DESCENDANTS:
+            return Effects(by_job, frozenset({Effect.WAITS_AGAIN}))
+    return Effects(by_job)

@@ -99,8 +99,8 @@ class TestCancel:
         sweep()
 
         assert page_messages(done)[0] == (
-            "This lets 1 job that comes next run without that work. "
-            "1 later job of a sequence moves up, and will run."
+            "1 job that comes next stops waiting for that work, and can run without it. "
+            "1 later job of a sequence moves up, and can run without that work."
         )
         assert job_states(third, anyway) == "ready ready"
 
@@ -201,7 +201,7 @@ class TestDiscard:
             ({}, "This also cancels 1 job that comes next.", "cancelled cancelled"),
             (
                 {"done": "on"},
-                "This lets 1 job that comes next run without that work. "
+                "1 job that comes next stops waiting for that work, and can run without it. "
                 "This also requeues 1 job that was cancelled because of an earlier one.",
                 "ready ready",
             ),
@@ -242,7 +242,7 @@ class TestRequeue:
 
         others = (
             "1 job that comes next stays cancelled, because of its expiry, key or another parent. "
-            "1 job that was free to run after the failure waits again."
+            "1 job that comes next now waits for the requeued work."
         )
         assert page.context["total"] == "1 job"
         assert page.context["warning"] == (

@@ -59,6 +59,11 @@ def test_json_has_the_result_of_the_api_for_such_a_child():
     assert printed["results"] == {child.id: "already finished"}
 
 
+@pytest.mark.parametrize("options", [(), ("--json",)])
+def test_cancel_of_such_a_child_exits_with_1_as_for_any_finished_job(options):
+    assert call_backwave_command("jobs", "cancel", child_cancelled_by_its_parent().id, *options)[0] == 1
+
+
 def test_run_now_by_id_says_that_the_wait_for_an_event_goes_on(plain_workflow):  # noqa: F811
     plain_workflow.start(lambda context: context.receive("approved", timeout=DAY))
     job_id = plain_workflow.result.id

@@ -145,7 +145,7 @@ def test_a_job_that_was_done_by_hand_cancels_no_descendants():
 
     assert run("discard", parent.id, "--done") == (
         0,
-        f"{parent.id}: discarded\n1 job after them will run, and get no output from them.\n",
+        f"{parent.id}: discarded\n1 job after them can run without them, and get no output from them.\n",
     )
 
 

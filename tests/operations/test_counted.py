@@ -47,7 +47,6 @@ def test_cancel_spares_jobs_that_have_entered_or_left_the_selection():
     assert len(found.job_ids) == 2
     changed = found.change(actor="ana")
     assert changed.results == {UUID(stays.id): CancelResult.ASKED_TO_STOP}
-    assert changed.no_longer_matching == [UUID(leaves.id)]
     assert list(Action.objects.values_list("actor", "job_id")) == [("ana", UUID(stays.id))]
 
 
@@ -124,4 +123,4 @@ def test_count_of_descendants_stops_in_a_long_chain(monkeypatch):
     found = predict(count("discard"))
 
     assert found.counts() == {Effect.CANCELLED: 2}
-    assert not found.exact
+    assert Effect.CANCELLED in found.undercounted

@@ -23,7 +23,6 @@ from django_backwave.why_messages import quote_if_unprintable
 _CHANGED = {
     operations.CancelResult.CANCELLED,
     operations.CancelResult.ASKED_TO_STOP,
-    CancelDetail.KEPT_CANCELLED,
     operations.RequeueResult.REQUEUED,
     operations.DiscardResult.DISCARDED,
     operations.RescheduleResult.RESCHEDULED,
@@ -63,12 +62,12 @@ _EFFECT_OF_RUN_NOW = {
 _EFFECT_TEXTS = {
     Effect.CANCELLED: "after them will be cancelled too.",
     Effect.WAIT_FAILS: "waiting for these parts will be dead-lettered, unless StepFailed is caught.",
-    Effect.UNBLOCKED: "after them will run, and get no output from them.",
+    Effect.UNBLOCKED: "after them can run without them, and get no output from them.",
     Effect.AFTER_FAILED_WAIT: "after such a dead letter will be cancelled, or run without it.",
-    Effect.MOVES_UP: "later in their sequences will run.",
+    Effect.MOVES_UP: "later in their sequences can run without them.",
     Effect.RESTORED: "after them will be requeued too.",
     Effect.STAYS_CANCELLED: "after them will stay cancelled.",
-    Effect.WAITS_AGAIN: "after them will wait for them again.",
+    Effect.WAITS_AGAIN: "after them will wait for the requeued work.",
 }
 
 
@@ -76,19 +75,21 @@ def change_named(verb: counted.Verb, job_ids: list[UUID], *, using: str | None, 
     """Change the jobs with these ids, and report each one's result."""
     effects, awaiting_ids = Effects(), list[UUID]()
     for alias, ids in ({using: job_ids} if using else placement.group_by_database(job_ids)).items():
-        effects |= predict_effects(verb, ids, how, using=alias)
+        effects |= predict_effects(verb, ids, how, for_answer=True, using=alias)
         if verb == "run_now":
             awaiting_ids += ready_phases.due_times_by_phase(ids, using=alias).get("awaiting-event", ())
     results = _OPERATIONS[verb](job_ids, using=using, **how)
     effects = effects.not_covered_by(verb, results)
-    unchanged = {job_id for job_id in job_ids if results.get(job_id) not in _CHANGED}
+    refused = {job_id for job_id in job_ids if results.get(job_id) not in _CHANGED}
+    # Such a job had already finished, as the JSON and the exit code say. But its cause was changed.
+    unchanged = {job_id for job_id in refused if results.get(job_id) is not CancelDetail.KEPT_CANCELLED}
     lines = [
         f"{job_id}: {label}{', so nothing was changed' if UUID(job_id) in unchanged else ''}"
         for job_id, label in _label_results(job_ids, results, absent="not found").items()
     ]
     lines += (f"{job_id} {_EFFECT_OF_RUN_NOW['awaiting-event']}" for job_id in awaiting_ids)
     lines += _describe_effects(effects)
-    return Report("\n".join(lines), _summarize(job_ids, results, effects, absent="not found"), not unchanged)
+    return Report("\n".join(lines), _summarize(job_ids, results, effects, absent="not found"), not refused)
 
 
 def change_matching(selection: counted.Selection, *, confirm: Callable[[str], None], **how: Any) -> Report:
@@ -101,7 +102,7 @@ def change_matching(selection: counted.Selection, *, confirm: Callable[[str], No
     elif found.job_ids:
         shown = predict_effects(selection.verb, found.job_ids, how, using=selection.using)
         confirm(" ".join([_describe_count(found), *_describe_effects(shown)]))
-        results, _, effects = found.change(**how)
+        results, effects = found.change(**how)
     has_other_effects = effects.counts() != shown.not_covered_by(selection.verb, results).counts()
     results = {**found.left_out, **results}
     lines = [] if found.job_ids else [f"No job that matches can be {_PARTICIPLES[selection.verb]}."]
@@ -155,7 +156,7 @@ def _describe_ended_waits(due_times: ready_phases.DueTimesByPhase) -> Iterator[s
 
 def _describe_effects(effects: Effects) -> list[str]:
     sentences = [
-        f"{'' if effects.exact else 'At least '}{_count_jobs(count)} {_EFFECT_TEXTS[effect]}"
+        f"{'At least ' if effect in effects.undercounted else ''}{_count_jobs(count)} {_EFFECT_TEXTS[effect]}"
         for effect, count in effects.counts().items()
     ]
     if sentences and effects.depends_on_running_job:
@@ -177,5 +178,6 @@ def _summarize(
 ) -> dict[str, Any]:
     """Return the data for ``--json``, which has the results of the public API."""
     labels = _label_results(job_ids, {pk: public_result(each) for pk, each in results.items()}, absent=absent)
-    cancelled = {"number": len(effects.jobs_with(Effect.CANCELLED)), "exact": effects.exact}
+    is_exact = Effect.CANCELLED not in effects.undercounted
+    cancelled = {"number": len(effects.jobs_with(Effect.CANCELLED)), "exact": is_exact}
     return {"counts": dict(Counter(labels.values())), "results": labels, "cancelled_descendants": cancelled}

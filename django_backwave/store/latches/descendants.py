@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable
 from itertools import batched
 from uuid import UUID
 
-from django.db.models import Case, OuterRef, Q, Subquery, When
+from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, When
 
 from django_backwave.core.latches import AFTER_CAUSE, BY_HAND, IfFailed, cancels_child
 from django_backwave.core.states import CANCELLED, SUCCEEDED
@@ -20,14 +20,19 @@ CANCELLED_BY_PARENT = Q(state=CANCELLED, cause__startswith=AFTER_CAUSE)
 
 def cancelled_descendants(parent_ids: Collection[UUID], *, using: str) -> list[UUID]:
     """Return all descendants of these jobs that were cancelled because a parent did not succeed."""
-    child = Job.objects.filter(pk=OuterRef("child_id")).values_list(Case(When(CANCELLED_BY_PARENT, then=1)))
-    latches = _latches_needing_success(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
+    latches = latches_of_cancelled_children(using)
     found, level = set[UUID](), parent_ids
     while level:
         batches = (latches.filter(parent_id__in=batch) for batch in batched(level, queries.BATCH_SIZE))
         level = {id for batch in batches for id in batch.values_list("child_id", flat=True)} - found
         found |= level
     return sorted(found)
+
+
+def latches_of_cancelled_children(using: str) -> QuerySet[Latch]:
+    """Return the latches whose children were cancelled because a parent did not succeed."""
+    child = Job.objects.filter(pk=OuterRef("child_id")).values_list(Case(When(CANCELLED_BY_PARENT, then=1)))
+    return _latches_needing_success(using).alias(is_cancelled=Subquery(child)).filter(is_cancelled=1)
 
 
 def restorable_jobs(job_ids: Collection[UUID], *, requeued: Iterable[UUID] = (), using: str) -> list[UUID]:

@@ -182,10 +182,10 @@ def _change(
     request: HttpRequest, operation: Operation, jobs: CountedJobs, options: dict[str, Any], before: _Progress
 ) -> _Progress:
     log_batch = partial(write_admin_log, request, operation)
-    results, left, effects = jobs.change(after_batch=log_batch, actor=actor_of(request), **options)
+    results, effects = jobs.change(after_batch=log_batch, actor=actor_of(request), **options)
     report_other_jobs(request, jobs.job_ids, results, effects)
     of_counted = Counter(results[job_id] for job_id in jobs.job_ids if job_id in results)
-    return _Progress(before.counts + of_counted, before.left + len(left))
+    return _Progress(before.counts + of_counted, before.left + len(jobs.job_ids) - of_counted.total())
 
 
 def _render_page(

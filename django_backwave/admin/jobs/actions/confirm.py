@@ -15,7 +15,7 @@ from django.utils.translation import ngettext
 from django_backwave.admin.common.links import job_link
 from django_backwave.admin.common.table import Table
 from django_backwave.admin.jobs.access import BaseJobAdmin
-from django_backwave.admin.jobs.actions import run_now_waits
+from django_backwave.admin.jobs.actions import run_now_waits, stale_confirmations
 from django_backwave.admin.jobs.actions.continuing_sequences import find_continuing_sequences
 from django_backwave.admin.jobs.actions.effect_warnings import confirmation_warning
 from django_backwave.admin.jobs.changelist import list_cells
@@ -103,6 +103,7 @@ def confirmation_page(
     whose unique key has since been used by a newer job.
     """
     count, sequences = len(job_ids), None
+    hidden = [*hidden, stale_confirmations.hidden_field(job_ids)]
     if operation is DISCARD:
         title = ngettext("Discard %(count)d job?", "Discard %(count)d jobs?", count)
         effect = _(

@@ -44,7 +44,8 @@ def _describe_requeued_count(count: int) -> str:
 def describe_effects(effects: Effects) -> str:
     """Return a sentence for each effect, or "" if the operation reaches no other job."""
     sentences = [
-        _effect_template(effect, count) % {"count": f"{count:,}{'' if effects.exact else '+'}"}
+        _effect_template(effect, count)
+        % {"count": f"{count:,}{'+' if effect in effects.undercounted else ''}"}
         for effect, count in effects.counts().items()
     ]
     if sentences and effects.depends_on_running_job:
@@ -67,8 +68,8 @@ def _effect_template(effect: Effect, count: int) -> str:
             count,
         ),
         Effect.UNBLOCKED: ngettext(
-            "This lets %(count)s job that comes next run without that work.",
-            "This lets %(count)s jobs that come next run without that work.",
+            "%(count)s job that comes next stops waiting for that work, and can run without it.",
+            "%(count)s jobs that come next stop waiting for that work, and can run without it.",
             count,
         ),
         Effect.AFTER_FAILED_WAIT: ngettext(
@@ -77,8 +78,8 @@ def _effect_template(effect: Effect, count: int) -> str:
             count,
         ),
         Effect.MOVES_UP: ngettext(
-            "%(count)s later job of a sequence moves up, and will run.",
-            "%(count)s later jobs of a sequence move up, and will run.",
+            "%(count)s later job of a sequence moves up, and can run without that work.",
+            "%(count)s later jobs of a sequence move up, and can run without that work.",
             count,
         ),
         Effect.RESTORED: ngettext(
@@ -92,8 +93,8 @@ def _effect_template(effect: Effect, count: int) -> str:
             count,
         ),
         Effect.WAITS_AGAIN: ngettext(
-            "%(count)s job that was free to run after the failure waits again.",
-            "%(count)s jobs that were free to run after the failure wait again.",
+            "%(count)s job that comes next now waits for the requeued work.",
+            "%(count)s jobs that come next now wait for the requeued work.",
             count,
         ),
     }[effect]

@@ -20,6 +20,7 @@ from django_backwave.admin.jobs.operations import (
     RUN_NOW,
     Operation,
     OperationResult,
+    StaleResult,
     result_enum_of,
 )
 from django_backwave.base.durations import NO_VALUE
@@ -184,6 +185,11 @@ def _describe_result_count(result: Enum, count: int) -> str:
         ),
         RunAgainResult.PARENT_GONE: ngettext(
             "%(count)d whose parent has not succeeded", "%(count)d whose parents have not succeeded", count
+        ),
+        StaleResult.ENDED_AGAIN: ngettext(
+            "%(count)d left alone because it has changed since your page was loaded",
+            "%(count)d left alone because they have changed since your page was loaded",
+            count,
         ),
     }
     return texts[result] % {"count": count}
