@@ -59,6 +59,34 @@ def test_double_click_on_run_now_makes_one_job_and_a_later_click_another(browser
     assert shop.count("django_backwave_action") == actions + 2
 
 
+def click_with_mouse(browser, css, *, count):
+    """Click as the system reports it: ``count`` is 2 for the second click of a double click."""
+    x, y = browser.script(
+        f"const box = document.querySelector({css!r}).getBoundingClientRect();"
+        "return [box.x + box.width / 2, box.y + box.height / 2]"
+    )
+    for event in ("mousePressed", "mouseReleased"):
+        browser.command("Input.dispatchMouseEvent", type=event, x=x, y=y, button="left", clickCount=count)
+
+
+@pytest.mark.parametrize("page", [f"{PAGE}/change/", "django_backwave/schedule/?q=clicks"])
+@pytest.mark.parametrize("second_button", [RUN_NOW, '[action$="/pause/"] button'], ids=["same", "shifted"])
+def test_second_click_that_lands_on_the_next_page_does_nothing(browser, shop, page, second_button):
+    open_in_admin(browser, shop, page)
+    actions = shop.count("django_backwave_action")
+    with browser.another_page():
+        click_with_mouse(browser, RUN_NOW, count=1)
+    browser.script("window.submits = 0; addEventListener('submit', () => window.submits++)")
+
+    click_with_mouse(browser, second_button, count=2)
+
+    assert browser.script("return window.submits") == 0
+    assert "The job of the schedule clicks is enqueued." in browser.text(".messagelist")
+    with browser.another_page():
+        click_with_mouse(browser, RUN_NOW, count=1)
+    assert shop.count("django_backwave_action") == actions + 2
+
+
 def test_click_that_reaches_two_servers_at_once_makes_one_job(browser, shop):
     open_in_admin(browser, shop, f"{PAGE}/change/")
     token = browser.one('[action$="/run_now/"] [name=csrfmiddlewaretoken]').get_attribute("value")

@@ -186,3 +186,23 @@ def test_each_page_can_be_read_in_the_dark_and_on_a_phone(browser, open_admin_pa
         assert browser.one("body").value_of_css_property("background-color") != light
         assert_readable(browser, theme)
         assert browser.overflow() <= 0
+
+
+@pytest.mark.parametrize("page", ["ready-job", "jobs", "schedules", "discard-all"])
+def test_second_click_of_a_double_click_submits_no_form(browser, open_admin_page, page):
+    address, *links = PAGES[page]
+    open_admin_page(address)
+    for link in links:
+        browser.click(link)
+
+    submitted = browser.script("""
+        const button = document.querySelector("form[method=post i] [type=submit]"), submitted = [];
+        for (const detail of [0, 1, 2, 3]) {
+          button.form.noValidate = true;
+          button.form.onsubmit = () => { submitted.push(detail); return false; };
+          button.dispatchEvent(new MouseEvent("click", { detail, bubbles: true, cancelable: true }));
+        }
+        return submitted;
+    """)
+
+    assert submitted == [0, 1]
