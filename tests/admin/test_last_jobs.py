@@ -44,7 +44,24 @@ def test_other_jobs_of_the_same_name_are_left_out(superuser, clock, overlap):
     submit_enqueue_form(superuser, admin_url("job", "enqueue", max(made)))
 
     assert Job.objects.count() == 7
-    assert listed_ids(superuser, "stored:ana") == made
+    assert listed_ids(superuser, "stored:ana") == ({max(made)} if overlap else made)
+
+
+def test_overlapping_schedule_lists_its_last_job_and_no_equal_ones_of_the_application(superuser, clock):
+    schedules.put("report", tick, "@hourly", overlap=True, kwargs={"who": "ana"})
+    schedules.run_now("report")
+    run_schedulers_for(clock, HOUR, start_scheduler())
+    made = all_ids()
+    for _ in range(10):
+        clock.advance(seconds=1)
+        tick.enqueue(who="ana")
+
+    page = superuser.get(admin_url("schedule", "change", quote("stored:report")))
+
+    assert len(made) == 2
+    assert listed_ids(superuser, "stored:report") == made
+    assert "Only jobs that are known to come from this schedule are listed." in page.text
+    assert re.search(r'/job/\?job=[\w.]*tick">All jobs with this name', page.text)
 
 
 def test_job_that_has_only_blocked_the_schedule_is_left_out(superuser):

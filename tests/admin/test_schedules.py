@@ -310,10 +310,10 @@ def test_a_schedule_lists_its_last_jobs(superuser, clock, monkeypatch, overlap):
         Job.objects.update(state=JobState.SUCCEEDED)
     ids = [str(job.pk) for job in Job.objects.order_by("-enqueued_at")[:10]]
 
-    assert last_jobs(superuser) == ("Last jobs with these arguments" if overlap else "Last jobs", ids)
+    assert last_jobs(superuser) == ("Last jobs", ids[:1] if overlap else ids)
     assert last_jobs(staff_client("ana", "view_schedule")) is None
     monkeypatch.setattr(admin.site.get_model_admin(Job), "__class__", Tenant)
-    assert last_jobs(superuser)[1][:9] == ids[1:]
+    assert last_jobs(superuser)[1][:9] == ([] if overlap else ids[1:])
 
 
 def test_last_time_shows_the_last_enqueued_job_and_ignores_skipped_occurrences(superuser, clock):
