@@ -1,8 +1,8 @@
 """Records the clicks in the admin, so that a form which is sent twice acts once.
 
 A click is an ``Operation`` row, which is pruned after a day like the record of an enqueue. Its ``generation``
-is null while the first request runs. After that it counts further rows, whose ``digest`` columns hold the
-parts of the request's answer.
+is null while a request runs, and 0 while the click may act. Otherwise it counts further rows, whose
+``digest`` columns hold the parts of the request's answer.
 """
 
 from datetime import datetime
@@ -10,21 +10,25 @@ from itertools import batched
 from typing import NamedTuple
 from uuid import UUID
 
+from django.db.models import QuerySet
+
 from django_backwave.base.timestamps import to_utc
 from django_backwave.core.bounds import ACTOR_LENGTH
 from django_backwave.models import Action, Operation
 from django_backwave.store.database import clock
 from django_backwave.store.database.locking import lock_rows, write_transaction
-from django_backwave.store.database.upsert import insert_new, upsert
+from django_backwave.store.database.upsert import upsert
 
 #: The length of ``Operation.digest``.
 _PART_LENGTH = 64
+
+#: The most audit entries that are read to find out what has been changed.
+_MAX_COMPARED_ACTIONS = 10_000
 
 
 class Click(NamedTuple):
     """A recorded click. ``at`` is when its request began or, once there is an ``answer``, when it ended."""
 
-    id: UUID
     at: datetime
     answer: str | None
 
@@ -32,29 +36,22 @@ class Click(NamedTuple):
 def begin(click_id: UUID, *, using: str) -> Click | None:
     """Record a click and return None, or return the record of an earlier request for the same click.
 
-    If the earlier request has not committed its record yet, this waits for that transaction.
+    If the earlier request has not committed its record yet, this waits for that transaction. It needs every
+    privilege that ``finish`` and ``forget`` need, so no click begins that could not end.
     """
-    while True:
-        with write_transaction(using):
-            at = clock.read(using)
-            if insert_new([Operation(id=click_id, digest="click", recorded_at=at, deadline=at)], using):
-                return None
-            # Fall back to locking reads: above READ COMMITTED, plain ones may miss the other's commit.
-            if click := _read(click_id, using, locks=False) or _read(click_id, using, locks=True):
-                return click
-
-
-def _read(click_id: UUID, using: str, *, locks: bool) -> Click | None:
-    rows = lock_rows(Operation.objects.using(using), using=using) if locks else Operation.objects.using(using)
-    row = rows.filter(pk=click_id).first()
-    if row is None:
-        return None
-    part_ids = _part_ids(click_id, row.generation or 0)
-    parts = dict(rows.filter(pk__in=part_ids).values_list("pk", "digest"))
-    is_complete = part_ids and len(parts) == len(part_ids)
-    return Click(
-        click_id, to_utc(row.recorded_at), "".join(map(parts.__getitem__, part_ids)) if is_complete else None
-    )
+    with write_transaction(using):
+        rows, at = Operation.objects.using(using), clock.read(using)
+        new = Operation(id=click_id, digest="click", generation=0, recorded_at=at, deadline=at)
+        upsert(Operation, [new], ["deadline"], using=using)
+        if rows.filter(pk=click_id, generation=0).update(generation=None, recorded_at=at):
+            return None
+        # Above READ COMMITTED, only locking reads see the other's commit. Read each row on its own, because
+        # for a list of ids MySQL may scan, and so lock, the whole table.
+        locked = lock_rows(rows, using=using)
+        row = locked.get(pk=click_id)
+        parts = [locked.filter(pk=part_id).first() for part_id in _part_ids(click_id, row.generation or 0)]
+    answer = "".join(part.digest for part in parts if part) if parts and all(parts) else None
+    return Click(to_utc(row.recorded_at), answer)
 
 
 def finish(click_id: UUID, answer: str, *, using: str) -> None:
@@ -63,7 +60,7 @@ def finish(click_id: UUID, answer: str, *, using: str) -> None:
     with write_transaction(using):
         rows, at = Operation.objects.using(using), clock.read(using)
         rows.filter(pk=click_id).update(generation=len(parts), recorded_at=at)
-        # An earlier press of the same button may have left parts, which ``forget`` doesn't delete.
+        # An earlier press of the same button may have left parts.
         upsert(
             Operation,
             [
@@ -79,7 +76,7 @@ def forget(click_id: UUID, *, finished_at: datetime | None = None, using: str) -
     """Let a click act again: an unfinished one, or with ``finished_at`` the one that has ended then."""
     rows = Operation.objects.using(using).filter(pk=click_id, generation__isnull=finished_at is None)
     with write_transaction(using):
-        (rows.filter(recorded_at=finished_at) if finished_at else rows).delete()
+        (rows.filter(recorded_at=finished_at) if finished_at else rows).update(generation=0)
 
 
 def _part_ids(click_id: UUID, count: int) -> list[UUID]:
@@ -93,5 +90,22 @@ def newest_action_id(*, using: str) -> int:
 
 def has_acted_since(action_id: int, username: str, *, using: str) -> bool:
     """Whether the audit log has a change by this user after an entry."""
-    actions = Action.objects.using(using).filter(pk__gt=action_id, actor__startswith=username[:ACTOR_LENGTH])
-    return actions.exclude(result="job exists").exists()
+    return _changes_by(username, using).filter(pk__gt=action_id).exists()
+
+
+def is_changed_again(username: str, *, after_id: int, until_id: int, using: str) -> bool:
+    """Whether something that a user has changed in a range of the audit log has a later entry too."""
+    own = _changes_by(username, using).filter(pk__gt=after_id, pk__lte=until_id)
+    later = Action.objects.using(using).filter(pk__gt=until_id)
+    return not _targets_of(own).isdisjoint(_targets_of(later))
+
+
+def _changes_by(username: str, using: str) -> QuerySet[Action]:
+    actions = Action.objects.using(using).filter(actor__startswith=f"{username} (id "[:ACTOR_LENGTH])
+    return actions.exclude(result="job exists")
+
+
+def _targets_of(actions: QuerySet[Action]) -> set[object]:
+    """Return the jobs, queues, job names, limits and schedules that audit entries are about."""
+    rows = actions.order_by("pk").values_list("job_id", "queue", "name", "schedule")[:_MAX_COMPARED_ACTIONS]
+    return {job_id or tuple(names) for job_id, *names in rows}

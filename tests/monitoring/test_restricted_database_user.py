@@ -17,7 +17,7 @@ from django.utils import timezone
 
 import django_backwave
 from django_backwave import operations, schedules
-from django_backwave.models import Job, JobSequence, SequenceEntry, Worker
+from django_backwave.models import Job, JobSequence, Operation, Pause, SequenceEntry, Worker
 from django_backwave.monitoring.doctor import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
@@ -223,3 +223,13 @@ def test_mysql_error_is_classified_by_errno_even_if_it_has_a_sqlstate():
         cursor.execute("SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1927")  # "Connection was killed"
 
     assert may_have_been_applied(raised.value)
+
+
+@pytest.mark.parametrize("administrator", [[Operation]], indirect=True)
+def test_admins_buttons_need_no_privileges_on_the_table_of_clicks():
+    client = staff_client("root", superuser=True)
+    token = client.get(admin_url("job", "changelist")).context["csrf_token"]
+
+    client.post(admin_url("pause", "pause"), {"csrfmiddlewaretoken": str(token), "target": "default"})
+
+    assert Pause.objects.get().target == "default"
