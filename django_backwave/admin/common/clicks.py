@@ -9,7 +9,6 @@ cancels that one.
 """
 
 import json
-import secrets
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable
@@ -28,6 +27,7 @@ from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
 from django_backwave.base.durations import seconds_between
+from django_backwave.base.ids import new_id
 from django_backwave.conf import jobs_database
 from django_backwave.store import clicks as store
 from django_backwave.store.database import clock, errors
@@ -44,7 +44,7 @@ POLL_SECONDS = 0.05
 #: other button acts again when it is pressed later, as *Pause* after *Resume* and the browser's Back.
 _VERBS_THAT_START_WORK = ("enqueue", "requeue", "run_again", "run_now", "send_event")
 
-#: The number of random bytes before a stored answer, with which no two answers share a key stream.
+#: The length of the new id before a stored answer, with which no two answers share a key stream.
 _NONCE_LENGTH = 16
 
 
@@ -74,7 +74,7 @@ class _Answer(NamedTuple):
     action_id_after: int
 
     def encrypt(self, key: bytes) -> str:
-        nonce = secrets.token_bytes(_NONCE_LENGTH)
+        nonce = new_id().bytes
         return b64encode(nonce + _apply_key_stream(json.dumps(self).encode(), key + nonce)).decode()
 
     @classmethod
