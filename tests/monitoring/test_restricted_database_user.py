@@ -17,7 +17,7 @@ from django.utils import timezone
 
 import django_backwave
 from django_backwave import operations, schedules
-from django_backwave.models import Action, Job, JobSequence, SequenceEntry, Worker
+from django_backwave.models import Action, Job, JobSequence, Operation, Pause, SequenceEntry, Worker
 from django_backwave.monitoring.doctor import Severity, server
 from django_backwave.store.database.errors import may_have_been_applied
 from django_backwave.store.migrate import blockers
@@ -249,3 +249,13 @@ def test_sweep_and_settle_cancel_children_whatever_the_rights_on_the_audit_log(
         cursor.execute(f"GRANT ALL ON {table} TO {user}")
     assert job_states(running, *children) == "cancelled cancelled cancelled"
     assert Action.objects.filter(result="cancelled through a parent").count() == entries
+
+
+@pytest.mark.parametrize("administrator", [[Operation]], indirect=True)
+def test_admins_buttons_need_no_privileges_on_the_table_of_clicks():
+    client = staff_client("root", superuser=True)
+    token = client.get(admin_url("job", "changelist")).context["csrf_token"]
+
+    client.post(admin_url("pause", "pause"), {"csrfmiddlewaretoken": str(token), "target": "default"})
+
+    assert Pause.objects.get().target == "default"
