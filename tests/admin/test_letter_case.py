@@ -1,44 +1,90 @@
-"""A filter for a part of a text ignores letter case, and one for an exact name suggests the right case."""
+"""The filter by actor ignores letter case. The others heed it, because it can tell two names apart."""
 
 import pytest
 
 from django_backwave import operations, schedules
 from tests.admin.conftest import admin_url, page_messages
 from tests.features.schedules.handlers import tick
-from tests.store.limits import handlers  # noqa: F401 - they declare the limit "crm"
+from tests.store.limits import handlers  # noqa: F401 - they declare the limit "export"
 from tests.support.factories import ready_job
 
 pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
 
 
+def listed(client, model, **query):
+    return client.get(admin_url(model, "changelist"), query).context["cl"].result_list
+
+
 @pytest.mark.parametrize(
-    ("query", "actor"),
+    ("typed", "actor"),
     [
-        ({"actor": "ANA"}, "Ana (id 1)"),
-        ({"actor": "ana (ID"}, "Ana (id 1)"),
-        ({"actor": "özlem (i"}, "Özlem (id 2)"),
-        ({"actor": "ÖZLEM"}, "Özlem (id 2)"),
-        ({"limit": "CRM"}, "Ana (id 1)"),
-        ({"schedule": "report"}, "Özlem (id 2)"),
-        ({"schedule": "Stored:REPORT"}, "Özlem (id 2)"),
+        ("ANA", "Ana (id 1)"),
+        ("ana (ID", "Ana (id 1)"),
+        ("özlem (i", "Özlem (id 2)"),
+        ("ÖZLEM", "Özlem (id 2)"),
+        ("İLKER", "İlker Kaya"),
     ],
 )
-def test_the_audit_logs_filters_ignore_case(superuser, query, actor):
-    operations.set_limit("crm", at_once=1, actor="Ana (id 1)")
-    schedules.put("Report", tick, "@daily", actor="Özlem (id 2)")
-    schedules.put("Report2", tick, "@daily", actor="ben")
+def test_the_filter_by_actor_ignores_case(superuser, typed, actor):
+    for number, each in enumerate(["Ana (id 1)", "Özlem (id 2)", "İlker Kaya"]):
+        operations.pause(queue=f"queue{number}", actor=each)
 
-    listed = superuser.get(admin_url("action", "changelist"), query).context["cl"].result_list
-
-    assert [each.actor for each in listed] == [actor]
+    assert [each.actor for each in listed(superuser, "action", actor=typed)] == [actor]
 
 
-@pytest.mark.parametrize("typed", ["sendmail", "SENDMAIL", "übersicht"])
-def test_the_filter_by_a_part_of_the_name_ignores_case(superuser, typed):
-    job = ready_job(name="Übersicht.SendMail")
-    ready_job(name="shop.charge")
+@pytest.mark.parametrize(
+    "text",
+    [
+        "İlker Kaya",
+        "ΟΔΟΣ",
+        "Οδυσσέας",
+        "STRAẞE",
+        "Straße",
+        "a.b(ü)[+*$^\\|?{1}",
+        "100%_x",
+        "é-#&~ x",
+        "山田 😀",
+        "ǅx",
+        "ᲐᲑ",
+    ],
+)
+def test_an_actor_or_a_name_that_is_typed_exactly_is_found(superuser, text):
+    operations.pause(queue="mail", actor=text)
+    operations.resume(queue="mail", actor="100xyx")
+    job = ready_job(name=text)
 
-    assert superuser.get(admin_url("job", "changelist"), {"name": typed}).context["cl"].result_list == [job]
+    assert [each.actor for each in listed(superuser, "action", actor=text)] == [text]
+    assert listed(superuser, "job", name=text) == [job]
+
+
+@pytest.mark.parametrize("tenant", ["a", "A", "İz"])
+def test_the_filter_by_limit_tells_tenants_apart_by_case(superuser, tenant):
+    for each in ("a", "A", "İz"):
+        operations.set_limit("export", each=f"tenant:{each}", at_once=0)
+    lane = f"export/tenant:{tenant}"
+
+    assert [each.name for each in listed(superuser, "action", limit=lane)] == [lane]
+
+
+def test_the_filter_by_schedule_tells_schedules_apart_by_case(superuser):
+    schedules.put("Report", tick, "@daily", actor="ana")
+    schedules.put("report", tick, "@daily", actor="ben")
+
+    assert [each.actor for each in listed(superuser, "action", schedule="Report")] == ["ana"]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        pytest.param("über.Send", id="beyond ASCII"),
+        pytest.param("Über.send", marks=pytest.mark.only_on("postgres", "mysql")),
+    ],
+)
+def test_the_filter_by_name_selects_no_job_of_another_case(superuser, other):
+    job = ready_job(name="Über.Send")
+    ready_job(name=other)
+
+    assert listed(superuser, "job", name="Über.Send") == [job]
 
 
 @pytest.mark.parametrize("model", ["job", "action", "key"])

@@ -130,6 +130,33 @@ def test_the_audit_entry_of_a_schedules_run_now_leads_to_its_job(superuser):
     assert admin_url("job", "change", Job.objects.get().pk) in links_in(page.text)
 
 
+@pytest.mark.parametrize("typed", [slice(None), slice(-8, None)], ids=["full id", "short id"])
+def test_a_search_for_a_job_finds_the_run_now_that_made_it(superuser, typed):
+    for name in ("other", "report"):
+        schedules.put(name, tick, "@daily")
+        schedules.run_now(name)
+    job_id = Job.objects.latest("pk").pk
+    operations.cancel([job_id], actor="ana")
+
+    page = superuser.get(admin_url("action", "changelist"), {"q": str(job_id)[typed]})
+
+    listed = [(each.verb, each.schedule) for each in page.context["cl"].result_list]
+    assert listed == [("cancel", None), ("run_now", "stored:report")]
+
+
+def test_a_search_reads_only_recent_actions_for_a_run_now(superuser, monkeypatch):
+    monkeypatch.setattr("django_backwave.admin.audit_log.MAX_SCANNED_ROWS", 1)
+    schedules.put("report", tick, "@daily")
+    schedules.run_now("report")
+    job_id = Job.objects.get().pk
+    operations.cancel([job_id], actor="ana")
+    operations.pause(queue="mail")
+
+    page = superuser.get(admin_url("action", "changelist"), {"q": str(job_id)})
+
+    assert [each.verb for each in page.context["cl"].result_list] == ["cancel"]
+
+
 def test_the_audit_entry_of_a_pruned_job_has_its_id_and_no_link(superuser):
     job_id = keyed.enqueue(1).id
     operations.cancel([job_id], actor="ana")

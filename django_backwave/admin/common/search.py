@@ -84,22 +84,6 @@ def _payload_key_or_tag_contains(text: str) -> Q:
     return of_job | of_task | _contains_word("key", text) | _contains_word("sequence", text) | is_tagged
 
 
-def contains_ignoring_case(column: str, text: str) -> Q:
-    """Return the condition that a column contains ``text`` in any letter case, on every database.
-
-    ``icontains`` heeds the case under MySQL's binary collations, and beyond ASCII on SQLite.
-    """
-    if text.isascii():  # LIKE is much faster than a regex
-        return Q(Contains(Lower(column, output_field=TextField()), text.lower()))
-    return matches_ignoring_case(column, text)
-
-
-def matches_ignoring_case(column: str, text: str, *, before: str = "", after: str = "") -> Q:
-    """Return the condition that a column has ``text`` in any letter case, between two lowercase regexes."""
-    regex = before + "".join(map(_regex_for_either_case, text)) + after
-    return Q(Regex(Lower(column, output_field=TextField()), regex))
-
-
 def _contains_word(column: Any, text: str) -> Q:
     """Return the condition that a column contains ``text`` as a whole word, ignoring case."""
     lowered = Lower(column, output_field=TextField())
@@ -125,10 +109,6 @@ def _whole_word_regex(text: str) -> str:
 def _regex_for_search_character(character: str) -> str:
     if character == "=":  # the list shows order_id=4711, but the stored JSON has "order_id":4711
         return '(?:=|":"?)'
-    return _regex_for_either_case(character)
-
-
-def _regex_for_either_case(character: str) -> str:
     cases = {character.lower()} if character.isascii() else {character, character.lower(), character.upper()}
     # Write (?:ä|Ä) and not [äÄ], because MariaDB would match the bytes in a character class one by one.
     return re.escape(min(cases)) if len(cases) == 1 else f"(?:{'|'.join(sorted(cases))})"
