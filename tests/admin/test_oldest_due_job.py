@@ -5,7 +5,8 @@ import re
 
 import pytest
 
-from django_backwave import operations
+from django_backwave import Limit, job, operations
+from django_backwave.client import discovery, registry
 from tests.admin.conftest import VIEW_PERMISSIONS, staff_client
 from tests.monitoring.support import OVERVIEW_URL, visible_text
 from tests.monitoring.why.support import register_live_worker
@@ -24,6 +25,19 @@ def overview_after(clock, client, minutes=2):
 
 def tile_text(page):
     return re.search("Oldest due job (.*?) Slots in use", visible_text(page))[1]
+
+
+def count_jobs_by_stopped_limit(client, page):
+    """Follow each caption's link. Return the captions' texts, with the number of jobs that are listed."""
+    captions = re.findall('jobs wait for <a href="(.*?)">(.*?)</a>(.*?)<', page)
+    return {
+        name + rest: len(client.get(html.unescape(url)).context["cl"].result_list)
+        for url, name, rest in captions
+    }
+
+
+def export_under_two_limits(tenant):
+    pass
 
 
 def stop_tenants(tenants):
@@ -84,10 +98,42 @@ def test_a_late_job_is_shown_in_place_of_an_older_one_that_is_stopped(superuser,
 def test_each_stopped_tenant_is_named_with_a_link_to_its_jobs(superuser, clock):
     stop_tenants("aab")
 
-    links = re.findall('jobs wait for <a href="(.*?)">(.*?)</a>', overview_after(clock, superuser))
+    listed = count_jobs_by_stopped_limit(superuser, overview_after(clock, superuser))
 
-    listed = {name: len(superuser.get(html.unescape(url)).context["cl"].result_list) for url, name in links}
-    assert listed == {"export/tenant:a": 2, "export/tenant:b": 1}
+    assert listed == {"export/tenant:a (stopped)": 2, "export/tenant:b (stopped)": 1}
+
+
+@pytest.mark.parametrize(
+    ("each", "sees_tenants", "caption", "count"),
+    [
+        ("tenant:a", True, "second/tenant:a (stopped) in the lane first/tenant:a", 2),
+        ("tenant:a", False, "second (stopped) in the lane first", 3),
+        (None, True, "second (stopped) in the lane first", 3),
+    ],
+)
+def test_a_stopped_limit_leads_to_its_jobs_in_the_lane_of_their_other_limit(
+    superuser, clock, monkeypatch, each, sees_tenants, caption, count
+):
+    discovery.discover_once()
+    monkeypatch.setattr(registry._registry, "_tasks", dict(registry._registry._tasks))
+    limits = [Limit(name, at_once=5, each="tenant:{tenant}") for name in ("first", "second")]
+    task = job(limit=limits)(export_under_two_limits)
+    start_jobs()
+    operations.set_limit("second", each=each, at_once=0)
+    for tenant in "aab":
+        task.enqueue(tenant)
+    client = superuser if sees_tenants else staff_client("viewer", "view_job")
+
+    assert count_jobs_by_stopped_limit(client, overview_after(clock, client)) == {caption: count}
+
+
+def test_a_sample_of_stopped_tenants_is_not_given_as_their_number(superuser, clock):
+    stop_tenants([str(number) for number in range(300)])
+
+    page = overview_after(clock, superuser)
+
+    assert len(re.findall("jobs wait for <a", page)) == 5
+    assert re.search(r"\(stopped\) and at least \d+ more", visible_text(page))
 
 
 def test_a_user_who_may_not_see_tenants_gets_the_name_of_their_limit(clock):

@@ -10,12 +10,13 @@ from typing import Any
 from django.utils.html import format_html, format_html_join
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from django_backwave.admin.common import display
 from django_backwave.admin.common.links import link_or_text
 from django_backwave.admin.common.table import COUNT_COLUMN, TEXT_COLUMN, Table
 from django_backwave.base.durations import format_duration
-from django_backwave.core.limiting.limits import limit_of
+from django_backwave.core.limiting.limits import limit_of, tenant_of
 from django_backwave.core.states import JobState
 from django_backwave.core.tally import OTHER, Span, percentile, start_of_minute
 from django_backwave.models.job import STATE_LABELS
@@ -116,14 +117,24 @@ class QueueTableBuilder:
 
     def _stopped_lane_captions(self, queue: str) -> list[str]:
         """Name the stopped limits and tenants that have waiting jobs, each with a link to these jobs."""
-        waits = [each for each in self._metrics.lane_waits_with_paused if each.queue == queue]
-        gates = (gate for wait in waits if wait.cause is WaitCause.STOPPED for gate in wait.gates)
-        names = sorted({gate if self._shows_tenants else limit_of(gate) for gate in gates})
+        stopped = {
+            (gate, lane) if self._shows_tenants and tenant_of(gate) else (limit_of(gate), limit_of(lane))
+            for wait in self._metrics.lane_waits_with_paused
+            if wait.queue == queue and wait.cause is WaitCause.STOPPED
+            for lane, gate in wait.gate_by_lane.items()
+        }
         captions: list[str] = []
-        for name in names[:MAX_STOPPED_LANES_SHOWN]:
-            url = self._jobs_url({"waits": "limited", "queue": queue, "lane": name})
-            captions.append(format_html(_("jobs wait for {limit}"), limit=link_or_text(url, name)))
-        return [*captions, display.and_n_more_text(len(names) - MAX_STOPPED_LANES_SHOWN)]
+        for gate, lane in sorted(stopped)[:MAX_STOPPED_LANES_SHOWN]:
+            link = link_or_text(self._jobs_url({"waits": "limited", "queue": queue, "lane": lane}), gate)
+            if gate == lane:
+                captions.append(format_html(_("jobs wait for {limit} (stopped)"), limit=link))
+            else:
+                text = _("jobs wait for {limit} (stopped) in the lane {lane}")
+                captions.append(format_html(text, limit=link, lane=lane))
+        if (rest := len(stopped) - MAX_STOPPED_LANES_SHOWN) > 0:  # the lanes may be only a sample
+            text = ngettext("and at least %(count)d more", "and at least %(count)d more", rest)
+            captions.append(text % {"count": rest})
+        return captions
 
     def _job_count_link(self, queue: str, number: BoundedCount, **filters: str) -> str:
         link = link_or_text(self._jobs_url({**filters, "queue": queue}), number)

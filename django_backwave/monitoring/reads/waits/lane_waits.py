@@ -65,7 +65,8 @@ class LaneWait:
 
     ``stands_still`` means that the limit is full and its running jobs make no progress. Such a wait is listed
     separately, so that a longer wait of a busy tenant can't hide a tenant whose jobs hang.
-    ``gates`` has ``gate``, and then the limit's other tenants whose jobs wait for the same cause.
+    ``gate_by_lane`` has all sampled lanes that wait for this limit and cause. A job with several limits is in
+    the lane of only one, so a gate may belong to another limit than its lane.
     """
 
     queue: str
@@ -76,7 +77,7 @@ class LaneWait:
     job_id: UUID
     closed_until: datetime | None = None
     stands_still: bool = False
-    gates: list[str] = field(default_factory=list, compare=False)
+    gate_by_lane: dict[str, str] = field(default_factory=dict, compare=False)
 
     def full_limit_reason(self) -> Reason:
         """Return the ``Reason`` which says that the limit is full, and for how long jobs have waited."""
@@ -183,7 +184,8 @@ def _longest_waits_of_first_jobs(
             and cause is WaitCause.FULL
             and not stalls.is_limit_progressing(gate, queue, age),
         )
-        longest.setdefault((queue, wait.limit, cause, wait.stands_still), wait).gates.append(name)
+        longest_wait = longest.setdefault((queue, wait.limit, cause, wait.stands_still), wait)
+        longest_wait.gate_by_lane[head.lane] = name
     return list(longest.values())
 
 
