@@ -118,6 +118,28 @@ def test_long_names_cut_nothing_off_and_push_nothing_out_of_sight(browser, shop_
             assert browser.script(FIND_OVERFLOWS) == [], width
 
 
+def test_a_jobs_form_fits_and_keeps_its_labels_after_a_conflict(browser, shop_with_long_names):
+    shop, imports = shop_with_long_names, "from tests.integration.browser.sample_incidents import *"
+    options = "queue_name='contested', run_after=timezone.now() + timedelta(days=1)"
+    shop.run(f"{imports}; jobs.count_pieces_sold.using({options}).enqueue('lamp')")
+    with browser.holding_refreshes():
+        open_in_admin(browser, shop, "django_backwave/job/?queue=contested")
+        browser.click('#result_list a[href*="/change/"]')
+        shop.run(f"{imports}; Job.objects.filter(queue='contested').update(priority=7, queue=LONG_QUEUE)")
+        browser.one(".bw-operate summary").click()
+        browser.one("#bw-queue").send_keys("2")
+        browser.click('[action*="/move/"] button')
+    assert "Replace the queue" in browser.text(".bw-operate")
+
+    for width in (390, 1024, 1440):
+        with browser.at_width(width):
+            assert browser.overflow() <= 0, width
+            assert browser.script(FIND_OVERFLOWS) == [], width
+            for field in ("bw-due", "bw-priority", "bw-queue"):
+                label, box = browser.one(f"[for={field}]").rect, browser.one(f"#{field}").rect
+                assert box["y"] < label["y"] + label["height"] / 2 < box["y"] + box["height"], (width, field)
+
+
 def test_a_jobs_page_keeps_its_message_when_it_follows_the_job(browser, shop):
     with browser.holding_refreshes(), shop.slow_gateway():
         job = receipt_selector(place_order(browser, shop))
