@@ -129,7 +129,10 @@ def pack_parcel(context: JobContext, order_id: int, steps: int = PACKING_STEPS) 
 @job(queue_name="parcels", takes_context=True)
 def tell_customer(context: JobContext, order: Order) -> str:
     """Notify the customer. This runs after the payment and packing jobs, and reads their outputs (G14)."""
-    paid, _packed = context.parents(as_given=True)
+    *payments, _packed = context.parents(as_given=True)
+    if not payments:  # the order had its receipt before the packing was enqueued
+        return f"Order {order.pk} is on its way. Your receipt is {order.receipt}."
+    [paid] = payments
     if paid.output is None:  # an operator has taken the payment by hand, so its job has returned nothing
         return f"Order {order.pk} is on its way."
     return f"Order {order.pk} is on its way. Your receipt is {paid.output['receipt']}."

@@ -100,9 +100,7 @@ def place_order(request: HttpRequest) -> HttpResponse:
             paid = send_receipt.enqueue(order.pk)
             order.receipt_job = paid.id
             if "pack" in request.POST:
-                packed = pack_parcel.using(after=paid).enqueue(order.pk)
-                tell_customer.using(after=[paid, packed]).enqueue(order)
-                order.parcel_job = packed.id
+                _enqueue_packing(order, [paid.id])
             order.save(update_fields=["receipt_job", "parcel_job"])
             if _has_broker():
                 publish("", "shop.warehouse", {"order": order.pk, "quantity": order.quantity})
@@ -156,7 +154,7 @@ def start_packing(request: HttpRequest, order_id: int) -> HttpResponse:
         if order.parcel_job and (reason := reason_not_to_pack_again(earlier)):
             messages.warning(request, f"Order {order.pk} {reason}.")
             return redirect_to_order(order)
-        order.parcel_job = pack_parcel.using(after=after).enqueue(order.pk).id
+        _enqueue_packing(order, after)
         order.save(update_fields=["parcel_job"])
     messages.success(request, f"Order {order.pk} will be packed{' once it is paid' if after else ''}.")
     return redirect_to_order(order)
@@ -173,6 +171,13 @@ def cancel_packing(request: HttpRequest, order_id: int) -> HttpResponse:
     hint = " The handler hears of it at its worker's next heartbeat." if done == "asked to stop" else ""
     messages.info(request, f"Packing order {order.pk}: {done}.{hint}")
     return redirect_to_order(order)
+
+
+def _enqueue_packing(order: Order, payments: list[Any]) -> None:
+    """Pack an order after its payment job, if it has one, and tell the customer after both."""
+    packed = pack_parcel.using(after=payments).enqueue(order.pk)
+    tell_customer.using(after=[*payments, packed]).enqueue(order)
+    order.parcel_job = packed.id
 
 
 def _has_broker() -> bool:

@@ -171,7 +171,7 @@ def test_an_order_with_a_receipt_is_packed_although_its_payment_job_was_cancelle
 
     assert shown_messages(client)[-1] == f"Order {order.pk} will be packed."
     with mock.patch("time.sleep"):
-        assert [run.result.task.name for run in run_jobs()] == ["pack_parcel"]
+        assert [run.result.task.name for run in run_jobs()] == ["pack_parcel", "tell_customer"]
 
 
 def test_an_invoice_gets_its_order_and_its_date(client: Client) -> None:
@@ -410,6 +410,22 @@ def test_an_order_is_packed_once_at_a_time(client: Client) -> None:
     set_job_state(order.parcel_job, JobState.CANCELLED)
     client.post(reverse("shop:pack", args=[order.pk]))
     assert Job.objects.filter(name=pack_parcel.job_name).count() == 2
+
+
+@pytest.mark.parametrize("is_paid", [False, True])
+def test_the_customer_is_told_once_if_the_order_is_packed_after_a_cancel(
+    client: Client, is_paid: bool
+) -> None:
+    order = place_order(client, pack="1")
+    operations.cancel([order.parcel_job])
+    if is_paid:
+        run_jobs()
+
+    client.post(reverse("shop:pack", args=[order.pk]))
+    with mock.patch("time.sleep"):
+        told = [run.result.output for run in run_jobs() if run.result.task.name == "tell_customer"]
+
+    assert told == [f"Order {order.pk} is on its way. Your receipt is {Order.objects.get().receipt}."]
 
 
 @pytest.mark.parametrize("attempt", [0, 1])
