@@ -31,7 +31,12 @@ STOPS_AT_ONCE = ("--poll", "0.1", "--shutdown-timeout", "0")
 NO_GRACE = {"BACKWAVE_TEST_STOP_GRACE": "0"}
 
 in_each_kind_of_worker = pytest.mark.parametrize(
-    "flags", [(), ("--processes", "1"), ("--with", "sleep 3600")], ids=["plain", "processes", "with"]
+    "flags",
+    [
+        pytest.param((), id="plain"),
+        pytest.param(("--processes", "1"), id="processes", marks=pytest.mark.rest),
+        pytest.param(("--with", "sleep 3600"), id="with", marks=pytest.mark.rest),
+    ],
 )
 
 

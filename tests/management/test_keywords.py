@@ -42,7 +42,7 @@ class Queues(str, Enum):  # noqa: UP042 - unlike a StrEnum's, its str() is not i
     MAIL = "mail"
 
 
-@pytest.fixture(params=[*COMMANDS, "backwave_worker with Celery"])
+@pytest.fixture(params=[*COMMANDS, pytest.param("backwave_worker with Celery", marks=pytest.mark.rest)])
 def name(request, monkeypatch):
     if "Celery" in request.param:
         module = pytest.importorskip("django_backwave.contrib.celery.command")

@@ -49,7 +49,7 @@ def _part_by_marks(item: pytest.Function, database: str) -> str:
     # A test stays in the plain run where no other database stands in, and on SQLite if `make test` has it.
     can_wait = slow and runs_on(item, "postgres") if database == "sqlite" else repeat
     if marked("guarantee"):
-        return FIRST
+        return REST if marked("rest") else FIRST
     if marked("extra") or (can_wait and database in _databases(item, "extra_on")):
         return EXTRA
     if repeat:
