@@ -13,7 +13,7 @@ from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 from django.utils.translation import gettext_lazy as _
 
-from django_backwave.admin.common.base import VIEW_PAYLOAD, ListOnlyAdmin
+from django_backwave.admin.common.base import VIEW_PAYLOAD, ListOnlyAdmin, acts_once_per_click
 from django_backwave.admin.common.filters import InputFilter
 from django_backwave.admin.common.links import admin_url
 from django_backwave.admin.common.paging import PaginationPlan
@@ -83,6 +83,21 @@ class OutgoingAdmin(ListOnlyAdmin):
         Otherwise a message that can't be sent would block the rest of its sequence forever.
         """
         return request.user.has_perm("django_backwave.delete_outgoing")
+
+    @acts_once_per_click
+    def delete_view(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
+        """Confirm and delete one message."""
+        return super().delete_view(request, *args, **options)
+
+    def response_action(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
+        """Run a list action. Only Django's deletion acts once per click, and not a project's own action."""
+        if request.POST.get("action") == "delete_selected":
+            return self._delete_selected_view(request, *args, **options)
+        return super().response_action(request, *args, **options)
+
+    @acts_once_per_click
+    def _delete_selected_view(self, request: HttpRequest, *args: Any, **options: Any) -> Any:
+        return super().response_action(request, *args, **options)
 
     def delete_model(self, request: HttpRequest, obj: Outgoing) -> None:
         """Discard one message."""

@@ -8,26 +8,28 @@ from uuid import uuid4
 
 import pytest
 from django.db import OperationalError, connection, connections
+from django.utils import timezone
 
 from django_backwave import operations, schedules
 from django_backwave.admin.common import clicks
 from django_backwave.admin.jobs.actions import bulk_operations
-from django_backwave.models import Action, Job, Operation, Schedule
+from django_backwave.models import Action, Job, Operation, Outgoing, Schedule
 from django_backwave.store import clicks as click_store
 from django_backwave.store.operate import bulk
-from tests.admin.conftest import admin_url, page_messages
-from tests.admin.forms import form_on_page
-from tests.admin.test_clicks import (
+from tests.admin.click_support import (
     BUTTONS,
     ENQUEUED,
     dead_letter,
     delayed_job,
+    page_token,
     post_in_thread,
     raise_error,
     same_browser,
     schedule_button,
     work_quickly,
 )
+from tests.admin.conftest import admin_url, page_messages
+from tests.admin.forms import form_on_page
 from tests.support.processes import WAIT_TIMEOUT
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
@@ -181,3 +183,20 @@ def test_refused_click_may_be_sent_again_without_the_privilege_to_delete(superus
     with privileges_on_clicks("SELECT, INSERT, UPDATE"):
         for _ in range(2):
             assert "made no new job" in page_messages(superuser.post(*button, follow=True))[0]
+
+
+@pytest.mark.parametrize("is_selected", [True, False], ids=["selected", "single"])
+def test_double_click_on_deleting_a_message_shows_one_success(superuser, is_selected):
+    message = Outgoing.objects.create(sequence="orders", message={"body": "paid"}, created_at=timezone.now())
+    address, form = admin_url("outgoing", "delete", message.pk), page_token(superuser)
+    if is_selected:
+        address = admin_url("outgoing", "changelist")
+        form |= {"action": "delete_selected", "_selected_action": message.pk}
+    question = superuser.post(address, form) if is_selected else superuser.get(address)
+    [expected] = page_messages(same_browser(superuser).post(address, form | {"post": "yes"}, follow=True))
+
+    second = superuser.post(address, form | {"post": "yes"}, follow=True)
+
+    assert "clicks.js" in question.text
+    assert page_messages(second) == [expected]
+    assert not Outgoing.objects.exists()

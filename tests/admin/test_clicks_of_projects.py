@@ -9,10 +9,19 @@ from django.urls import path
 
 from django_backwave import schedules
 from django_backwave.admin import JobAdmin, OverviewAdmin
-from django_backwave.models import Job, Operation, Overview
+from django_backwave.admin.common import clicks
+from django_backwave.admin.jobs import views
+from django_backwave.models import Action, Job, Operation, Overview
 from django_backwave.testing import run_jobs
+from tests.admin.click_support import (
+    dead_letter,
+    delayed_job,
+    page_token,
+    raise_error,
+    same_browser,
+    work_quickly,
+)
 from tests.admin.conftest import page_messages
-from tests.admin.test_clicks import delayed_job, page_token, same_browser
 from tests.features.schedules.handlers import tick
 
 pytestmark = [pytest.mark.django_db, pytest.mark.urls(__name__)]
@@ -21,7 +30,7 @@ JOBS = "/billing/django_backwave/job/"
 
 
 class BillingJobAdmin(JobAdmin):
-    actions = (*JobAdmin.actions, "refund", "dry_run")
+    actions = (*JobAdmin.actions, "refund", "dry_run", "restart", "retry", "refund_and_cancel", "try_cancel")
 
     def refund(self, request, queryset):
         for _ in queryset:
@@ -31,6 +40,25 @@ class BillingJobAdmin(JobAdmin):
         Group.objects.create(name="refunded")
         transaction.set_rollback(True)
         messages.success(request, "Nothing was saved.")
+
+    def restart(self, request, queryset):
+        views.cancel_selected(self, request, queryset)
+        return views.requeue_selected(self, request, queryset)
+
+    def retry(self, request, queryset):
+        return views.requeue_selected(self, request, queryset)
+
+    def refund_and_cancel(self, request, queryset):
+        Group.objects.create(name="refunded")
+        return views.cancel_selected(self, request, queryset)
+
+    def try_cancel(self, request, queryset):
+        return views.cancel_selected(self, request, queryset)
+
+    def operate_on_selected(self, request, operation, **options):
+        super().operate_on_selected(request, operation, **options)
+        if request.POST["action"] == "try_cancel":
+            transaction.set_rollback(True)
 
     def get_urls(self):
         guarded = self.admin_site.admin_view
@@ -108,3 +136,36 @@ def test_inherited_action_still_acts_once(superuser):
     same_browser(superuser).post(JOBS, form)
 
     assert page_messages(superuser.post(JOBS, form, follow=True)) == ["1 cancelled"]
+
+
+def test_action_that_calls_two_of_ours_shows_each_message_once(superuser):
+    done = superuser.post(JOBS, action_form(superuser, "restart"), follow=True)
+
+    assert page_messages(done) == ["1 cancelled", "1 requeued"]
+
+
+def test_our_requeue_acts_once_under_another_name(superuser, clock):
+    form = page_token(superuser) | {"action": "retry", "_selected_action": dead_letter()}
+    superuser.post(JOBS, form)
+    work_quickly()
+    clock.advance(seconds=clicks.DOUBLE_CLICK_SECONDS + 1)
+
+    superuser.post(JOBS, form)
+
+    assert Action.objects.filter(verb="requeue").count() == 1
+
+
+def test_override_may_roll_our_action_back(superuser, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+
+    assert superuser.post(JOBS, action_form(superuser, "try_cancel")).status_code == 302
+    assert not Action.objects.exists()
+
+
+def test_request_that_the_browser_must_send_again_keeps_none_of_its_writes(superuser, monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    monkeypatch.setattr(clicks.store, "begin", raise_error)
+    monkeypatch.setattr(clicks.errors, "is_serialization_failure", lambda _: True)
+
+    assert superuser.post(JOBS, action_form(superuser, "refund_and_cancel")).status_code == 307
+    assert not Group.objects.exists()

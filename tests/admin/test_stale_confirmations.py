@@ -149,3 +149,14 @@ def test_run_now_asks_once_a_requeue_has_made_the_child_wait_again(superuser):
     assert asked.context["title"] == "Run this job without its parents?"
     superuser.post(address, form_data(asked))
     assert job_states(child) == "ready"
+
+
+def test_run_again_works_although_the_keys_newest_job_has_ended_in_the_future(superuser, clock):
+    finish_job(older := enqueue_job(**KEYED))
+    finish_job(newest := enqueue_job(**KEYED))
+    Job.objects.filter(pk=newest.id).update(finished_at=clock.now + timedelta(hours=1))
+    address = admin_url("job", "run_again", older.id)
+
+    superuser.post(address, form_data(superuser.get(address)))
+
+    assert Job.objects.count() == 3

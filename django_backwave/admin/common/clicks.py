@@ -93,10 +93,11 @@ def respond_once(request: HttpRequest, view_name: str, call_view: Callable[[], A
     """Call a view, unless an earlier request for the same click has acted."""
     (click_id, key), using = _identify_click(request, view_name), jobs_database()
     try:
-        response = _begin_or_repeat(request, click_id, key, using)
+        response = _begin_or_repeat(request, view_name, click_id, key, using)
     except DatabaseError as error:
         if errors.is_serialization_failure(error) or errors.is_deadlock(error):
             # This request's transaction can't see the other request's answer. The browser's next one will.
+            _roll_back_request()  # a project's action may have written before it called this view
             return HttpResponseRedirect(request.get_full_path(), preserve_request=True)
         if not errors.lacks_privilege(error):
             raise
@@ -105,8 +106,14 @@ def respond_once(request: HttpRequest, view_name: str, call_view: Callable[[], A
     return call_view()  # a project that grants privileges per table may have left out the table of clicks
 
 
+def _roll_back_request() -> None:
+    for connection in connections.all(initialized_only=True):
+        if connection.in_atomic_block:
+            connection.set_rollback(True)
+
+
 def _begin_or_repeat(
-    request: HttpRequest, click_id: UUID, key: bytes, using: str
+    request: HttpRequest, view_name: str, click_id: UUID, key: bytes, using: str
 ) -> HttpResponseRedirect | None:
     """Return None if this request may act, and otherwise the response that an earlier one leaves for it."""
     arrived_at, wait_until = clock.read(using), clock.monotonic() + MAX_WAIT_SECONDS
@@ -127,7 +134,7 @@ def _begin_or_repeat(
                 using=using,
             )
         )
-        if is_double_click or _starts_work(request):
+        if is_double_click or _starts_work(request, view_name):
             return _repeat_answer(request, answer, is_double_click=is_double_click)
         store.forget(click_id, finished_at=earlier.at, using=using)
     return None
@@ -142,9 +149,9 @@ def _identify_click(request: HttpRequest, view_name: str) -> tuple[UUID, bytes]:
     return UUID(bytes=digest[:16], version=5), digest[16:]  # MariaDB refuses a UUID without a version
 
 
-def _starts_work(request: HttpRequest) -> bool:
+def _starts_work(request: HttpRequest, view_name: str) -> bool:
     url_name = request.resolver_match and request.resolver_match.url_name
-    names = " ".join([url_name or "", *request.POST.getlist("action")])
+    names = f"{url_name} {view_name}"
     return any(verb in names for verb in _VERBS_THAT_START_WORK)
 
 
@@ -173,6 +180,8 @@ def _call_and_record(
         pending = _take_messages(request)
         location, said = response.url if response else location, pending[older_messages:]
         _show_after(request, pending[:older_messages], said)
+    if connections[using].needs_rollback:  # the record of the click is undone with the change
+        return response
     try:
         record(location, said)
     except DatabaseError, InterfaceError:
@@ -210,10 +219,13 @@ def _report_unfinished_click(request: HttpRequest) -> HttpResponseRedirect:
 
 def _take_messages(request: HttpRequest) -> list[_Message]:
     """Remove and return the messages that the user has not seen yet."""
-    return [
+    storage: Any = messages.get_messages(request)
+    taken = [
         _Message(each.level, str(each.message), isinstance(each.message, SafeData), each.extra_tags or "")
-        for each in messages.get_messages(request)
+        for each in storage
     ]
+    storage._loaded_messages.clear()  # or a second view in this request would take them again
+    return taken
 
 
 def _show_after(request: HttpRequest, older: list[_Message], new: list[_Message]) -> None:

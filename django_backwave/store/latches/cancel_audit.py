@@ -20,7 +20,7 @@ def build_actions(parent_by_child: Mapping[UUID, UUID], at: Expression, using: s
     Call this before the children are cancelled, and insert the Actions afterwards. Each is then no older than
     its job's end, and so passes the actor on to the grandchildren.
     """
-    # A worker's database user needs no privilege on the audit log, and its sweeps must go on without one.
+    # A worker's database user may lack these privileges, and its sweeps must go on without them.
     if is_read_denied(Action, using=using) or is_insert_denied(Action, using=using):
         return []
     # An older Action belongs to a cancel that a requeue has undone.

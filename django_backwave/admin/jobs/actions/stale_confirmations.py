@@ -28,7 +28,8 @@ def hidden_field(job_ids: Collection[UUID]) -> tuple[str, str]:
     using = jobs_database()
     now = clock.read(using)
     # After the clock was set back, a job's end can be in the future.
-    last_end = Job.objects.using(using).filter(pk__in=job_ids).aggregate(at=Max("finished_at"))["at"]
+    compared_ids = {*job_ids, *find_outdated(job_ids, using=using).values()}
+    last_end = Job.objects.using(using).filter(pk__in=compared_ids).aggregate(at=Max("finished_at"))["at"]
     return _SHOWN_FIELD, max(now, to_utc(last_end or now)).isoformat()
 
 
