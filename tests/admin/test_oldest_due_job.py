@@ -107,7 +107,7 @@ def test_each_stopped_tenant_is_named_with_a_link_to_its_jobs(superuser, clock):
     ("each", "sees_tenants", "caption", "count"),
     [
         ("tenant:a", True, "second/tenant:a (stopped) in the lane first/tenant:a", 2),
-        ("tenant:a", False, "second (stopped) in the lane first", 3),
+        ("tenant:a", False, "second (stopped for some tenants) in the lane first", 3),
         (None, True, "second (stopped) in the lane first", 3),
     ],
 )

@@ -118,23 +118,30 @@ class QueueTableBuilder:
     def _stopped_lane_captions(self, queue: str) -> list[str]:
         """Name the stopped limits and tenants that have waiting jobs, each with a link to these jobs."""
         stopped = {
-            (gate, lane) if self._shows_tenants and tenant_of(gate) else (limit_of(gate), limit_of(lane))
+            self._shown_names(gate, lane)
             for wait in self._metrics.lane_waits_with_paused
             if wait.queue == queue and wait.cause is WaitCause.STOPPED
             for lane, gate in wait.gate_by_lane.items()
         }
         captions: list[str] = []
-        for gate, lane in sorted(stopped)[:MAX_STOPPED_LANES_SHOWN]:
+        for gate, lane, hides_tenant in sorted(stopped)[:MAX_STOPPED_LANES_SHOWN]:
             link = link_or_text(self._jobs_url({"waits": "limited", "queue": queue, "lane": lane}), gate)
-            if gate == lane:
-                captions.append(format_html(_("jobs wait for {limit} (stopped)"), limit=link))
-            else:
-                text = _("jobs wait for {limit} (stopped) in the lane {lane}")
-                captions.append(format_html(text, limit=link, lane=lane))
+            state = _("stopped for some tenants") if hides_tenant else _("stopped")
+            text = _("jobs wait for {limit} ({state})")
+            if gate != lane:
+                text = _("jobs wait for {limit} ({state}) in the lane {lane}")
+            captions.append(format_html(text, limit=link, state=state, lane=lane))
         if (rest := len(stopped) - MAX_STOPPED_LANES_SHOWN) > 0:  # the lanes may be only a sample
             text = ngettext("and at least %(count)d more", "and at least %(count)d more", rest)
             captions.append(text % {"count": rest})
         return captions
+
+    def _shown_names(self, gate: str, lane: str) -> tuple[str, str, bool]:
+        """Return the names of a stopped gate and its lane for this user, and whether a tenant is left out."""
+        has_tenant = bool(tenant_of(gate))
+        if has_tenant and self._shows_tenants:
+            return gate, lane, False
+        return limit_of(gate), limit_of(lane), has_tenant
 
     def _job_count_link(self, queue: str, number: BoundedCount, **filters: str) -> str:
         link = link_or_text(self._jobs_url({**filters, "queue": queue}), number)

@@ -90,3 +90,27 @@ def test_the_message_about_a_conflict_does_not_show_it(admin_client):
 
     assert "Its arguments are now" in page.text
     assert MARKER not in page.text
+
+
+@pytest.mark.usefixtures("calls")
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["saved", "deleted"])
+def test_an_unedited_mask_in_an_old_form_is_refused_as_a_conflict(admin_client, is_deleted):
+    form = initial_form_data(admin_client, FORM_URL)
+    preview_and_save(admin_client, FORM_URL, form | {"when": "@hourly"})
+    if is_deleted:
+        Schedule.objects.all().delete()
+
+    page = admin_client.post(FORM_URL, form | {"when": "@weekly"})
+
+    assert "Somebody has changed or deleted this schedule" in page.text
+    assert "@weekly" in page.text
+
+
+@pytest.mark.usefixtures("calls")
+def test_it_is_not_carried_over_to_another_job(admin_client, write_module):
+    other = import_module(write_module(SOURCE.replace("token: Secret", "token: str"))).handler
+
+    page = admin_client.post(FORM_URL, initial_form_data(admin_client, FORM_URL) | {"job": other.job_name})
+
+    assert "For another job, type each secret" in page.text
+    assert MARKER not in page.text
