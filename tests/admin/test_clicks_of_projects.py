@@ -7,19 +7,17 @@ from django.db import connection, transaction
 from django.http import HttpResponseRedirect, JsonResponse
 from django.urls import path
 
-from django_backwave import schedules
+from django_backwave import JobState, schedules
 from django_backwave.admin import JobAdmin, OverviewAdmin
 from django_backwave.admin.common import clicks
 from django_backwave.admin.jobs import views
 from django_backwave.models import Action, Job, Operation, Overview
 from django_backwave.testing import run_jobs
 from tests.admin.click_support import (
-    dead_letter,
     delayed_job,
     page_token,
     raise_error,
     same_browser,
-    work_quickly,
 )
 from tests.admin.conftest import page_messages
 from tests.features.schedules.handlers import tick
@@ -30,7 +28,7 @@ JOBS = "/billing/django_backwave/job/"
 
 
 class BillingJobAdmin(JobAdmin):
-    actions = (*JobAdmin.actions, "refund", "dry_run", "restart", "retry", "refund_and_cancel", "try_cancel")
+    actions = (*JobAdmin.actions, "refund", "dry_run", "restart")
 
     def refund(self, request, queryset):
         for _ in queryset:
@@ -45,19 +43,14 @@ class BillingJobAdmin(JobAdmin):
         views.cancel_selected(self, request, queryset)
         return views.requeue_selected(self, request, queryset)
 
-    def retry(self, request, queryset):
-        return views.requeue_selected(self, request, queryset)
-
-    def refund_and_cancel(self, request, queryset):
-        Group.objects.create(name="refunded")
-        return views.cancel_selected(self, request, queryset)
-
-    def try_cancel(self, request, queryset):
-        return views.cancel_selected(self, request, queryset)
+    def changelist_view(self, request, *args, **options):
+        if "refunds" in request.POST:
+            Group.objects.create(name="refunded")
+        return super().changelist_view(request, *args, **options)
 
     def operate_on_selected(self, request, operation, **options):
         super().operate_on_selected(request, operation, **options)
-        if request.POST["action"] == "try_cancel":
+        if "rolls_back" in request.POST:
             transaction.set_rollback(True)
 
     def get_urls(self):
@@ -138,27 +131,23 @@ def test_inherited_action_still_acts_once(superuser):
     assert page_messages(superuser.post(JOBS, form, follow=True)) == ["1 cancelled"]
 
 
-def test_action_that_calls_two_of_ours_shows_each_message_once(superuser):
-    done = superuser.post(JOBS, action_form(superuser, "restart"), follow=True)
+@pytest.mark.parametrize("seconds_between", [0, 5])
+def test_action_that_calls_two_of_ours_does_both_for_each_request(superuser, clock, seconds_between):
+    form = action_form(superuser, "restart")
 
-    assert page_messages(done) == ["1 cancelled", "1 requeued"]
+    for _ in range(2):
+        assert page_messages(superuser.post(JOBS, form, follow=True)) == ["1 cancelled", "1 requeued"]
+        assert Job.objects.get().job_state is JobState.READY
+        clock.advance(seconds=seconds_between)
 
-
-def test_our_requeue_acts_once_under_another_name(superuser, clock):
-    form = page_token(superuser) | {"action": "retry", "_selected_action": dead_letter()}
-    superuser.post(JOBS, form)
-    work_quickly()
-    clock.advance(seconds=clicks.DOUBLE_CLICK_SECONDS + 1)
-
-    superuser.post(JOBS, form)
-
-    assert Action.objects.filter(verb="requeue").count() == 1
+    assert not Operation.objects.exists()
 
 
 def test_override_may_roll_our_action_back(superuser, monkeypatch):
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    form = action_form(superuser, "cancel_selected") | {"rolls_back": "yes"}
 
-    assert superuser.post(JOBS, action_form(superuser, "try_cancel")).status_code == 302
+    assert superuser.post(JOBS, form).status_code == 302
     assert not Action.objects.exists()
 
 
@@ -166,6 +155,7 @@ def test_request_that_the_browser_must_send_again_keeps_none_of_its_writes(super
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
     monkeypatch.setattr(clicks.store, "begin", raise_error)
     monkeypatch.setattr(clicks.errors, "is_serialization_failure", lambda _: True)
+    form = action_form(superuser, "cancel_selected") | {"refunds": "yes"}
 
-    assert superuser.post(JOBS, action_form(superuser, "refund_and_cancel")).status_code == 307
+    assert superuser.post(JOBS, form).status_code == 307
     assert not Group.objects.exists()

@@ -97,7 +97,7 @@ def respond_once(request: HttpRequest, view_name: str, call_view: Callable[[], A
     except DatabaseError as error:
         if errors.is_serialization_failure(error) or errors.is_deadlock(error):
             # This request's transaction can't see the other request's answer. The browser's next one will.
-            _roll_back_request()  # a project's action may have written before it called this view
+            _roll_back_request()  # a subclass's view may have written before it called this one
             return HttpResponseRedirect(request.get_full_path(), preserve_request=True)
         if not errors.lacks_privilege(error):
             raise
@@ -219,13 +219,10 @@ def _report_unfinished_click(request: HttpRequest) -> HttpResponseRedirect:
 
 def _take_messages(request: HttpRequest) -> list[_Message]:
     """Remove and return the messages that the user has not seen yet."""
-    storage: Any = messages.get_messages(request)
-    taken = [
+    return [
         _Message(each.level, str(each.message), isinstance(each.message, SafeData), each.extra_tags or "")
-        for each in storage
+        for each in messages.get_messages(request)
     ]
-    storage._loaded_messages.clear()  # or a second view in this request would take them again
-    return taken
 
 
 def _show_after(request: HttpRequest, older: list[_Message], new: list[_Message]) -> None:
