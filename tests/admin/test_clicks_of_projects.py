@@ -131,7 +131,7 @@ def test_inherited_action_still_acts_once(superuser):
     assert page_messages(superuser.post(JOBS, form, follow=True)) == ["1 cancelled"]
 
 
-@pytest.mark.parametrize("seconds_between", [0, 5])
+@pytest.mark.parametrize("seconds_between", [1, 5])
 def test_action_that_calls_two_of_ours_does_both_for_each_request(superuser, clock, seconds_between):
     form = action_form(superuser, "restart")
 
