@@ -18,7 +18,7 @@ from django_backwave.models import Attempt, Job
 from harness.console import DemoFailed
 from harness.processes import Workers
 
-COLUMNS = (("order", 5), ("job", 12), ("state", 13), ("attempts", 14), ("gateway", 14), ("why", 31))
+COLUMNS = (("order", 5), ("job", 13), ("state", 13), ("attempts", 14), ("gateway", 14), ("why", 31))
 
 
 def customer_email(number: int) -> str:
@@ -45,8 +45,14 @@ def print_table(placed: int, notes: Mapping[UUID, Iterable[str]], workers: Worke
         job = jobs.pop(order.receipt_job)
         _print_job(str(n), job, calls[order.pk], notes.get(job.pk, ()), workers)
     for job in sorted(jobs.values(), key=lambda job: job.enqueued_at):
-        number = str(numbers[job.payload["args"][0]])
+        number = str(numbers[_order_id_of(job)])
         _print_job(number, job, [], notes.get(job.pk, ()), workers)
+
+
+def _order_id_of(job: Job) -> int:
+    """Return the order that a job is about. Its first argument is the order's id, or the order itself."""
+    first = job.payload["args"][0]
+    return int(first["$row"][1] if isinstance(first, dict) else first)
 
 
 def _print_job(

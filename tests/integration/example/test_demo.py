@@ -38,6 +38,7 @@ def test_demo_reports_no_lost_jobs_and_no_double_charges() -> None:
     assert "2 calls, 1 key B was frozen" in find_table_row(done.stdout, r"12 +send_receipt +succeeded")
     assert "rolled back" in find_table_row(done.stdout, r"13 +- ")
     assert "cancelled" in find_table_row(done.stdout, r"3 +pack_parcel")
+    assert "cancelled" in find_table_row(done.stdout, r"3 +tell_customer")
     assert "dead-lettered 1 abandoned D1" in find_table_row(done.stdout, r"5 +print_label")
     assert "3 abandoned D3" in done.stdout
     assert "1 abandoned E - not atomic: twice in the ledger" in find_table_row(done.stdout, r"9 +take_twice")

@@ -21,7 +21,7 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 from shop import gateway
-from shop.jobs import take_once
+from shop.jobs import take_once, tell_customer
 from shop.models import Order, Stock
 
 from django_backwave import JobState
@@ -202,6 +202,11 @@ class Demo:
         self.workers.wait_until("its handler has stopped", lambda: get_job_state(job) is JobState.CANCELLED)
         took = time.monotonic() - asked_at
         self.notes[job] += [f"stopped {took:.1f} s after the", "cancel, sent via a heartbeat"]
+        notice = customer_notice_job_id()
+        self.workers.wait_until(
+            "the job after it is cancelled too", lambda: get_job_state(notice) is JobState.CANCELLED
+        )
+        self.notes[notice] += ["came after the packing, so", "it was cancelled too"]
 
     def run_poison_job(self) -> None:
         print_scene_title(7, "A poison job kills every worker that runs it, until it is dead-lettered (G6)")
@@ -266,14 +271,15 @@ class Demo:
             if entries != expected:
                 raise DemoFailed(f"order {number} is in the ledger {entries} times, not {expected}")
             once = "atomic: once" if expected == 1 else "not atomic: twice"
-            self.notes[job] += [f"{once} in the ledger,", "killed after the writes"]
+            self.notes[job] += [f"{once} in the ledger", "(killed after the writes)"]
 
     def print_and_check_results(self) -> None:
         print_scene_title(9, "What became of each order and job, and why")
         print_table(ORDER_COUNT, self.notes, self.workers)
         print()
         print_and_check_totals(ORDER_COUNT, rolled_back=1, interrupted=len(INTERRUPTED_ORDERS))
-        expected = {get_order(CANCELLED_ORDER).parcel_job: JobState.CANCELLED}
+        cancelled = [get_order(CANCELLED_ORDER).parcel_job, customer_notice_job_id()]
+        expected = dict.fromkeys(cancelled, JobState.CANCELLED)
         for job in Job.objects.exclude(state=JobState.SUCCEEDED):
             if job.job_state is not expected.get(job.pk, JobState.DEAD_LETTERED):
                 raise DemoFailed(f"{job} is {job.job_state.label}")
@@ -299,6 +305,11 @@ def receipt_job_id(number: int) -> UUID:
     """Return the id of the job that sends the n-th order's receipt."""
     job: UUID = Order.objects.values_list("receipt_job", flat=True).get(email=customer_email(number))
     return job
+
+
+def customer_notice_job_id() -> UUID:
+    """Return the id of the job that would tell the customer of the only parcel."""
+    return Job.objects.get(name=tell_customer.job_name).pk
 
 
 def survived_poison_job(worker: WorkerProcess, job: UUID) -> bool:
