@@ -19,7 +19,7 @@ from django.dispatch import receiver
 from django_backwave import job
 from django_backwave.base.internal_signals import worker_event
 from django_backwave.core.driver import driver, maintenance_timer, prefetch
-from django_backwave.worker import worker
+from django_backwave.worker import attempts, worker
 from django_backwave.worker.poller import Poller
 
 JOBS = int(os.environ["CALLS_JOBS"])
@@ -97,3 +97,6 @@ worker.WATCH_INTERVAL_SECONDS = driver.MAX_HEARTBEAT_SECONDS = NEVER
 maintenance_timer.MAINTENANCE_TASKS.update(
     {chore: pace._replace(every=NEVER) for chore, pace in maintenance_timer.MAINTENANCE_TASKS.items()}
 )
+
+# An empty job is always quick, and one that queries never is, however busy the machine.
+attempts.QUICK_ATTEMPT_SECONDS = NEVER if os.environ["CALLS_HANDLER"] == "empty" else 0.0
