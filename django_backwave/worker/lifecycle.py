@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from django_backwave import system
 from django_backwave.worker.database import keepalives, safeguards, slot_connections
 from django_backwave.worker.database.connections import install_fork_hooks
 from django_backwave.worker.leftovers import ended_threads
@@ -27,6 +28,7 @@ def running_handlers(
         printing_crash_stacks(),
         mails.taking_mails(),
     ):
+        system.enlarge_signal_stack()
         yield
 
 

@@ -113,6 +113,26 @@ def signal_a_fork():
     return os.waitpid(pid, 0)[1]
 
 
+def receive_signals_at_once():
+    numbers = range(signal.SIGRTMIN + 12, signal.SIGRTMIN + 22)
+    for number in numbers:
+        signal.signal(number, lambda *_: None)
+
+    def burst(*_):
+        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+        for number in numbers:
+            signal.raise_signal(number)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+        print("has survived the signals", flush=True)
+
+    return burst
+
+
+@job(process=True, max_attempts=1)
+def receive_signals_in_a_runner():
+    receive_signals_at_once()()
+
+
 @job
 def read_in_c_in_a_signalled_fork():
     if not (pid := os.fork()):
@@ -290,6 +310,22 @@ def test_library_that_a_job_loads_keeps_its_handler_after_call_command(tmp_path)
 
     assert process.lines_with("is_restored")
     assert not process.lines_with("Fatal Python error")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@pytest.mark.parametrize("start", ["fork", "fresh"])
+def test_many_signals_at_once_overflow_no_signal_stack(tmp_path, start):
+    """Each pending signal takes a frame on the alternate stack that `faulthandler` has set up."""
+    job = enqueue_in_shop("receive_signals_in_a_runner", max_attempts=1)
+    at_import = f"""
+from django.conf import settings
+settings.BACKWAVE = getattr(settings, "BACKWAVE", {{}}) | {{"RUNNER_START": "{start}"}}
+signal.signal(signal.SIGUSR2, receive_signals_at_once())
+"""
+    with make_project(tmp_path, at_import=at_import).manage("backwave_worker") as process:
+        wait_for_state(job, JobState.SUCCEEDED)
+        process.send(signal.SIGUSR2)
+        wait_until(lambda: len(process.lines_with("has survived the signals")) == 2, what=process)
 
 
 # SIGUSR1.
