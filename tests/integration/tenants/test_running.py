@@ -144,6 +144,7 @@ def test_messages_are_sent_although_a_tenant_was_deleted(sequence):
     assert [message.body[0] for run in run_jobs() for message in run.messages] == EVERYONE
 
 
+@pytest.mark.usefixtures("clock")  # or on a slow machine the job is due again before `run_jobs()` ends
 def test_worker_without_the_setting_puts_a_tenants_job_back(settings):
     with as_tenant("acme"):
         jobs.report_tenant.enqueue()
