@@ -32,7 +32,7 @@ class ArrivalSimulation:
         while bench.now < end:
             while self._coming and self._coming[0] <= bench.now:
                 self._ready.append(self._coming.pop(0))
-                if self.notifies and self._throttle.permits("default", "mail"):
+                if self.notifies and self._throttle.try_acquire("default", "mail"):
                     bench.woken("mail", more=self._throttle.is_near_limit("default", "mail"))
             if bench.open:
                 self._answer()

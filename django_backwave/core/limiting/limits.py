@@ -241,7 +241,7 @@ def allot_slots(gates: Mapping[str, Sequence[Gate]], slots: int, *, once: Contai
     return turns
 
 
-class StartPermit(NamedTuple):
+class StartGrant(NamedTuple):
     """Permission to start one job of a lane, valid only while the rows that it was based on are unchanged."""
 
     lane: str
@@ -251,8 +251,8 @@ class StartPermit(NamedTuple):
     fencing_number: int | None  # for the job and its place rows; None if no limit has ``at_once``
 
     @classmethod
-    def for_places(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "StartPermit":
-        """Return a permit that takes these places, with a fencing number higher than any they had before."""
+    def for_places(cls, lane: str, gates: Sequence[Gate], places: Sequence[PlaceRow]) -> "StartGrant":
+        """Return a grant that takes these places, with a fencing number higher than any they had before."""
         above = [place.fence + 1 for place in places if place.fence < MAX_COUNTER]
         fence = max([gates[0].least_fence, *above]) if places else None
         return cls(lane, gates, places, [gate for gate in gates if gate.rate], fence)

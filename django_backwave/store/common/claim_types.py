@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from django_backwave.core.driver.dispatch import strip_lanes_prefix
-from django_backwave.core.limiting.limits import StartPermit
+from django_backwave.core.limiting.limits import StartGrant
 from django_backwave.core.protocol import Claim, ClaimAnswered, QueuePosition
 from django_backwave.core.work import Claimed
 from django_backwave.store.common.end_columns import ExpiredJob
@@ -90,4 +90,4 @@ class ClaimResult(NamedTuple):
 
 #: Each grant (a limit's permission to start one job) that was still valid, with the job that was started.
 #: The job is None if the grant's lane was empty.
-type GrantsWithJobs = list[tuple[StartPermit, Claimed | None]]
+type GrantsWithJobs = list[tuple[StartGrant, Claimed | None]]

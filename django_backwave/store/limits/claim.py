@@ -17,7 +17,7 @@ from typing import NamedTuple
 from django_backwave.core.limiting.gate_rotation import SharedLimitTurns
 from django_backwave.core.limiting.lane_rotation import LaneRotation, LaneWatermarks
 from django_backwave.core.limiting.limit_routes import LimitRoutes, Route
-from django_backwave.core.limiting.limits import Gate, PlaceRow, StartPermit, allot_slots, limit_of, tenant_of
+from django_backwave.core.limiting.limits import Gate, PlaceRow, StartGrant, allot_slots, limit_of, tenant_of
 from django_backwave.core.work import Claimed
 from django_backwave.store.common.claim_types import ClaimRequest, ClaimResult, GrantsWithJobs
 from django_backwave.store.common.pending_jobs import jobs_in_lane
@@ -82,15 +82,15 @@ class LimitClaimer:
         unusual = {lane for lane in gates_by_lane if routes[lane] != usual_routes[lane]}
         was_open = _all_gates_allow_start(gates_by_lane)
 
-        permits = self._build_start_permits(
+        grants = self._build_start_grants(
             self._allot_starts(gates_by_lane, unusual, context), gates_by_lane, context
         )
-        self._write_queue_turns(permits, gates_by_lane, context)
-        started = self._start_jobs(permits, context)
+        self._write_queue_turns(grants, gates_by_lane, context)
+        started = self._start_jobs(grants, context)
         jobs, misrouted = self._verify_routes(started, routes)
         all_moved = self._move_to_correct_lanes(misrouted, context)
 
-        self._rotate_lanes(permits, started)
+        self._rotate_lanes(grants, started)
         self._skip_blocked_lanes(gates_by_lane)
         self._expect_usual = was_open and bool(jobs) and not unusual and not misrouted
         self.rotation.in_round = len(jobs) < request.limit and self._should_claim_again(gates_by_lane)
@@ -187,10 +187,10 @@ class LimitClaimer:
             planned_lanes = [each for each in planned_lanes if each != lane]
         return planned_lanes
 
-    def _build_start_permits(
+    def _build_start_grants(
         self, planned_lanes: list[str], gates_by_lane: GatesByLane, context: _ClaimContext
-    ) -> list[StartPermit]:
-        """Return a permit for each planned start, and insert the limit and place rows that are missing."""
+    ) -> list[StartGrant]:
+        """Return a grant for each planned start, and insert the limit and place rows that are missing."""
         places, new_places = dict[Gate, list[PlaceRow]](), list[PlaceRow]()
         for gate, wanted in Counter(gate for lane in planned_lanes for gate in gates_by_lane[lane]).items():
             free, more = gate.free_places(wanted)
@@ -199,7 +199,7 @@ class LimitClaimer:
         new_limit_rows = [gate.row for gate in places if gate.rate and not gate.has_row]
         gates.insert_missing_rows(new_limit_rows, new_places, using=context.using)
         return [
-            StartPermit.for_places(
+            StartGrant.for_places(
                 lane,
                 gates_by_lane[lane],
                 [places[gate].pop() for gate in gates_by_lane[lane] if gate.numbers.at_once],
@@ -208,13 +208,13 @@ class LimitClaimer:
         ]
 
     def _write_queue_turns(
-        self, permits: list[StartPermit], gates_by_lane: GatesByLane, context: _ClaimContext
+        self, grants: list[StartGrant], gates_by_lane: GatesByLane, context: _ClaimContext
     ) -> None:
         """Write which queue has the turn at limits that several queues share.
 
         This happens before the jobs are claimed, so that no claimed job has to wait for these writes.
         """
-        starts = Counter(gate for permit in permits for gate in permit.gates)
+        starts = Counter(gate for grant in grants for gate in grant.gates)
         for gate, turn in [
             *self._turns.turns_to_record(starts),
             *self._turns.turns_to_request(gates_by_lane.values()),
@@ -223,26 +223,26 @@ class LimitClaimer:
 
     # Starting jobs, and checking that they have passed the right limits.
 
-    def _start_jobs(self, permits: list[StartPermit], context: _ClaimContext) -> GrantsWithJobs:
-        if not permits:
+    def _start_jobs(self, grants: list[StartGrant], context: _ClaimContext) -> GrantsWithJobs:
+        if not grants:
             return []
         start_after, began = (
-            self._watermarks.positions_for(each.lane for each in permits),
+            self._watermarks.positions_for(each.lane for each in grants),
             self._setup.monotonic(),
         )
         started = get_engine(context.using).lease_from_lanes(
             context.request,
-            permits,
+            grants,
             start_after,
             worker=self._setup.worker,
             using=context.using,
             now=context.now,
         )
         took = self._setup.monotonic() - began
-        for permit, job in started:
+        for grant, job in started:
             if job:
-                self._watermarks.record_start(permit.lane, job, began=began, took=took)
-                for gate in permit.gates:
+                self._watermarks.record_start(grant.lane, job, began=began, took=took)
+                for gate in grant.gates:
                     gate.count_start()
         return started
 
@@ -251,17 +251,17 @@ class LimitClaimer:
     ) -> tuple[list[Claimed], list[Claimed]]:
         """Split the claimed jobs into those that passed the limits that their code declares, and the rest."""
         jobs, misrouted, declared = list[Claimed](), list[Claimed](), self._setup.routes
-        for permit, job in started:
+        for grant, job in started:
             if job is None:
                 continue
-            paces = tuple((gate.row.key, gate.row.next_version) for gate in permit.paces)
-            spacing = min((1 / gate.rate for gate in permit.paces), default=None)
-            closes = permit.gates[0].row.key if declared.may_close_limit(job.name) else None
-            target = jobs if declared.route_for_job(job) == routes[permit.lane] else misrouted
+            paces = tuple((gate.row.key, gate.row.next_version) for gate in grant.paces)
+            spacing = min((1 / gate.rate for gate in grant.paces), default=None)
+            closes = grant.gates[0].row.key if declared.may_close_limit(job.name) else None
+            target = jobs if declared.route_for_job(job) == routes[grant.lane] else misrouted
             target.append(
                 job._replace(
                     may_prefetch=False,
-                    fencing_number=permit.fencing_number,
+                    fencing_number=grant.fencing_number,
                     gate=closes,
                     paces=paces,
                     spacing=spacing,
@@ -300,14 +300,14 @@ class LimitClaimer:
 
     # Updating the rotation for the next claim.
 
-    def _rotate_lanes(self, permits: list[StartPermit], started: GrantsWithJobs) -> None:
+    def _rotate_lanes(self, grants: list[StartGrant], started: GrantsWithJobs) -> None:
         """Move the lanes that have been served to the end of the rotation, and drop the empty ones."""
-        self._lost_races = self._lost_races + 1 if len(started) < len(permits) else 0
+        self._lost_races = self._lost_races + 1 if len(started) < len(grants) else 0
         # If another worker was faster, the lane keeps its position and is tried again. But repeated losses
         # suggest a locked row, so then the lane moves to the end too.
-        for permit in permits if self._lost_races > MAX_LOST_RACES else (permit for permit, _ in started):
-            self.rotation.mark_served(permit.lane)
-        for lane in dict.fromkeys(permit.lane for permit, job in started if job is None):
+        for grant in grants if self._lost_races > MAX_LOST_RACES else (grant for grant, _ in started):
+            self.rotation.mark_served(grant.lane)
+        for lane in dict.fromkeys(grant.lane for grant, job in started if job is None):
             self._handle_empty_lane(lane)
 
     def _handle_empty_lane(self, lane: str) -> None:

@@ -445,7 +445,7 @@ class Postgres(Database):
 
     def patched(self) -> AbstractContextManager[Any]:
         # Nobody listens, and how many are left out depends on real time.
-        return mock.patch.object(notify, "acquire_send_permit", return_value=False)
+        return mock.patch.object(notify, "passes_throttle", return_value=False)
 
     def is_blocked(self, pid: int) -> bool:
         """Whether a connection waits for a lock that somebody else holds."""
