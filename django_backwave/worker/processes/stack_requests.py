@@ -10,7 +10,7 @@ import queue
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 
 from django_backwave import system
@@ -47,6 +47,14 @@ def answering_stack_requests(answer: Callable[[], None]) -> Iterator[None]:
     finally:
         requests.put(False)
         thread.join(END_TIMEOUT_SECONDS)
+
+
+def passing_on_stack_requests(pass_on: Callable[[], None]) -> AbstractContextManager[None]:
+    """Call ``pass_on`` after each SIGUSR1, unless that would run the project's own handler in each worker."""
+    number = system.STACK_REQUEST_SIGNAL
+    if number is None or not signals.is_unused_by_project(number):
+        return nullcontext()
+    return answering_stack_requests(pass_on)
 
 
 def log_answer(logger: logging.Logger, lines: list[LogLine]) -> None:

@@ -17,7 +17,7 @@ from django_backwave.worker.processes import supervisor
 from tests.support.commands import call_backwave_command
 from tests.support.factories import WORKER, claimed_job, ready_job
 from tests.support.processes import wait_until
-from tests.worker.project import Project, wait_for_exit_code
+from tests.worker.project import FILES, Project, wait_for_exit_code
 from tests.worker.support import enqueue, start_blocking_job, wait_for_state, worker
 
 pytestmark = [
@@ -418,6 +418,23 @@ def test_sigusr1_is_answered_through_a_supervisor_that_is_stopping(tmp_path):
 def test_projects_own_sigusr1_handler_keeps_working(tmp_path, code, outputs):
     with make_project(tmp_path, at_import=code).manage("backwave_worker") as process:
         request_stacks_until(process, *outputs)  # faulthandler prints nothing in a thread that is starting
+
+
+def test_supervisor_keeps_sigusr1_to_itself_if_the_project_handles_it(tmp_path):
+    handling = """
+import os, signal
+
+signal.signal(signal.SIGUSR1, lambda *_: os.write(2, b"handled in %d\\n" % os.getpid()))
+"""
+    (project := Project(tmp_path)).write("config/settings.py", FILES["config/settings.py"] + handling)
+    with project.manage("backwave_worker", "--processes", "1") as process:
+        process.wait_for("action=worker_started")
+        # Many, because a supervisor passes none on until it has heard from its worker.
+        wait_until(lambda: process.send(signal.SIGUSR1) or len(process.lines_with("handled in")) >= 20)
+        process.send(signal.SIGTERM)
+        assert wait_for_exit_code(process) == 0
+
+    assert {line.split()[-1] for line in process.lines_with("handled in")} == {str(process.pid)}
 
 
 @pytest.mark.parametrize("name", ["signal_a_fork", "read_in_c_in_a_signalled_fork"])
