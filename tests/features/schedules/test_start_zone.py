@@ -3,9 +3,11 @@
 from datetime import UTC, datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
 
+import dateutil.tz
 import pytest
 
 from django_backwave import schedules
+from django_backwave.exceptions import InvalidSchedule
 from django_backwave.models import Schedule
 from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import (
@@ -66,6 +68,48 @@ def test_a_start_without_a_named_zone_counts_in_the_projects_zone(start):
     [first] = schedules.upcoming(DAY, start=start, count=1)
 
     assert first.tzinfo == ZoneInfo("Asia/Tokyo")
+
+
+def nine_in_dateutils(zone):
+    return NINE_IN_BERLIN.replace(tzinfo=dateutil.tz.gettz(zone))
+
+
+@pytest.mark.parametrize("define", [declare_schedule, put_schedule])
+@pytest.mark.parametrize(
+    ("start_zone", "project_zone"),
+    [("Europe/Berlin", "UTC"), ("Asia/Tokyo", "Europe/Berlin"), ("America/New_York", "Europe/Berlin")],
+)
+def test_a_start_in_a_nameless_zone_is_refused_if_its_time_of_day_would_move(
+    define, settings, start_zone, project_zone
+):
+    settings.TIME_ZONE = project_zone
+
+    with pytest.raises(InvalidSchedule, match="Pass tz"):
+        define(14 * DAY, start=nine_in_dateutils(start_zone))
+
+
+@pytest.mark.parametrize(
+    ("when", "start_zone", "tz"),
+    [
+        pytest.param(DAY, "Europe/Berlin", None, id="the project's zone"),
+        pytest.param(DAY, "Europe/London", None, id="the same changes of the clocks"),
+        pytest.param(DAY, "UTC", None, id="only an instant"),
+        pytest.param(DAY, "Asia/Tokyo", "Asia/Tokyo", id="with tz"),
+        pytest.param(timedelta(hours=5), "Asia/Tokyo", None, id="elapsed time"),
+    ],
+)
+def test_a_start_in_a_nameless_zone_is_accepted_if_its_times_are_certain(settings, when, start_zone, tz):
+    settings.TIME_ZONE = "Europe/Berlin"
+    start = nine_in_dateutils(start_zone)
+
+    assert schedules.upcoming(when, start=start, tz=tz, count=1) == [start]
+
+
+def test_a_start_in_the_projects_zone_is_accepted_at_a_time_that_the_clocks_skip(settings):
+    settings.TIME_ZONE = "Europe/Berlin"
+    sunday_night = datetime(2026, 3, 15, 2, 30, tzinfo=dateutil.tz.gettz("Europe/Berlin"))
+
+    assert schedules.upcoming(DAY, start=sunday_night, count=1) == [sunday_night]
 
 
 def test_a_crontab_ignores_the_zone_of_its_start():

@@ -1,10 +1,10 @@
-"""Finds a time zone by name.
+"""Finds a time zone by its name, and the name of a start's zone.
 
 The error for an unknown name suggests no similar name, because that zone might be on another continent.
 """
 
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -13,6 +13,8 @@ from django_backwave.core.text.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
 
 _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."
+
+_WEEKS_IN_A_YEAR = 53
 
 
 def find_zone(tz: object) -> ZoneInfo:
@@ -33,6 +35,30 @@ def named_zone_of(value: object) -> str | None:
     if zone is None or zone.utcoffset(None) is not None:  # only UTC and fixed offsets need no date
         return None
     return getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, or pytz
+
+
+def check_time_of_day_stays(start: object, zone: ZoneInfo) -> None:
+    """Raise InvalidSchedule if days that count in ``zone`` would leave the time of day of the start's zone.
+
+    This is for a start whose zone has rules but no name to store, as those of dateutil have.
+    """
+    if not isinstance(start, datetime) or start.tzinfo is None or start.tzinfo.utcoffset(None) is not None:
+        return
+    if start.tzname() == "UTC":  # dateutil reads even this from a file, but it only gives an instant
+        return
+    # By weeks, because the clocks of two zones may change only a week apart.
+    instants = (start.astimezone(UTC) + timedelta(weeks=weeks) for weeks in range(_WEEKS_IN_A_YEAR))
+    differences = {_wall_time(at, zone) - _wall_time(at, start.tzinfo) for at in instants}
+    if len(differences) > 1:
+        raise InvalidSchedule(
+            f"The start {start} is in a time zone without a name, so its days would count in {zone.key}, and "
+            f"{start:%H:%M} would move when the clocks change. "
+            'Pass tz with the name of the zone that you mean, such as tz="Europe/Berlin".'
+        )
+
+
+def _wall_time(instant: datetime, zone: tzinfo) -> datetime:
+    return instant.astimezone(zone).replace(tzinfo=None)
 
 
 @cache
