@@ -95,6 +95,7 @@ def test_a_start_in_a_nameless_zone_is_refused_if_its_time_of_day_would_move(
         pytest.param(DAY, "Europe/London", None, id="the same changes of the clocks"),
         pytest.param(DAY, "UTC", None, id="only an instant"),
         pytest.param(DAY, "Asia/Tokyo", "Asia/Tokyo", id="with tz"),
+        pytest.param(364 * DAY, "Asia/Tokyo", None, id="always in winter"),
         pytest.param(timedelta(hours=5), "Asia/Tokyo", None, id="elapsed time"),
     ],
 )
@@ -103,6 +104,17 @@ def test_a_start_in_a_nameless_zone_is_accepted_if_its_times_are_certain(setting
     start = nine_in_dateutils(start_zone)
 
     assert schedules.upcoming(when, start=start, tz=tz, count=1) == [start]
+
+
+def test_a_start_in_a_nameless_zone_is_accepted_if_it_ends_before_the_clocks_change():
+    start = nine_in_dateutils("Europe/Berlin")
+
+    assert schedules.upcoming(DAY, start=start, end=start + 10 * DAY, count=1) == [start]
+
+
+def test_a_start_in_a_nameless_zone_is_refused_if_its_summer_time_began_years_later():
+    with pytest.raises(InvalidSchedule, match="Pass tz"):
+        schedules.upcoming(DAY, start=nine_in_dateutils("Europe/Berlin").replace(year=1970))
 
 
 def test_a_start_in_the_projects_zone_is_accepted_at_a_time_that_the_clocks_skip(settings):

@@ -3,6 +3,7 @@
 The error for an unknown name suggests no similar name, because that zone might be on another continent.
 """
 
+import math
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache
@@ -14,7 +15,10 @@ from django_backwave.exceptions import InvalidSchedule
 
 _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."
 
-_WEEKS_IN_A_YEAR = 53
+
+#: Where two zones change their clocks on different days, those are about this far apart, or further.
+_SHORTEST_DISAGREEMENT = timedelta(weeks=1)
+_END_OF_DATEUTILS_RULES = datetime(2038, 1, 1, tzinfo=UTC)
 
 
 def find_zone(tz: object) -> ZoneInfo:
@@ -37,24 +41,28 @@ def named_zone_of(value: object) -> str | None:
     return getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, or pytz
 
 
-def check_time_of_day_stays(start: object, zone: ZoneInfo) -> None:
-    """Raise InvalidSchedule if days that count in ``zone`` would leave the time of day of the start's zone.
+def check_time_of_day_stays(
+    start: datetime, interval: timedelta, end: datetime | None, zone: ZoneInfo
+) -> None:
+    """Raise InvalidSchedule if an interval that counts in ``zone`` would leave its start's time of day.
 
     This is for a start whose zone has rules but no name to store, as those of dateutil have.
     """
-    if not isinstance(start, datetime) or start.tzinfo is None or start.tzinfo.utcoffset(None) is not None:
+    if interval % timedelta(days=1) or start.tzinfo is None or start.tzinfo.utcoffset(None) is not None:
         return
     if start.tzname() == "UTC":  # dateutil reads even this from a file, but it only gives an instant
         return
-    # By weeks, because the clocks of two zones may change only a week apart.
-    instants = (start.astimezone(UTC) + timedelta(weeks=weeks) for weeks in range(_WEEKS_IN_A_YEAR))
-    differences = {_wall_time(at, zone) - _wall_time(at, start.tzinfo) for at in instants}
-    if len(differences) > 1:
-        raise InvalidSchedule(
-            f"The start {start} is in a time zone without a name, so its days would count in {zone.key}, and "
-            f"{start:%H:%M} would move when the clocks change. "
-            'Pass tz with the name of the zone that you mean, such as tz="Europe/Berlin".'
-        )
+    step = interval * math.ceil(_SHORTEST_DISAGREEMENT / interval)
+    at = start.astimezone(UTC)
+    difference = _wall_time(at, zone) - _wall_time(at, start.tzinfo)
+    while step <= min(end or _END_OF_DATEUTILS_RULES, _END_OF_DATEUTILS_RULES) - at:
+        at += step
+        if _wall_time(at, zone) - _wall_time(at, start.tzinfo) != difference:
+            raise InvalidSchedule(
+                f"The start {start} is in a time zone without a name, so its days would count in {zone.key}, "
+                f"and {start:%H:%M} would have moved by {at:%Y-%m-%d}. "
+                'Pass tz with the name of the zone that you mean, such as tz="Europe/Berlin".'
+            )
 
 
 def _wall_time(instant: datetime, zone: tzinfo) -> datetime:
