@@ -1,6 +1,6 @@
 """Which time zone an interval follows if it has a start and no ``tz``."""
 
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from zoneinfo import ZoneInfo
 
 import dateutil.tz
@@ -70,8 +70,43 @@ def test_a_start_without_a_named_zone_counts_in_the_projects_zone(start):
     assert first.tzinfo == ZoneInfo("Asia/Tokyo")
 
 
-def nine_in_dateutils(zone):
-    return NINE_IN_BERLIN.replace(tzinfo=dateutil.tz.gettz(zone))
+class NamelessZone(tzinfo):
+    """Has a zone's rules but not its name, as the zones of dateutil 2 do."""
+
+    def __init__(self, name):
+        self._rules = ZoneInfo(name)
+
+    def utcoffset(self, at):
+        return at and self._rules.utcoffset(at)
+
+    def dst(self, at):
+        return self._rules.dst(at)
+
+    def tzname(self, at):
+        return self._rules.tzname(at)
+
+    def fromutc(self, at):
+        return self._rules.fromutc(at.replace(tzinfo=self._rules)).replace(tzinfo=self)
+
+
+def nine_in_nameless(zone):
+    return NINE_IN_BERLIN.replace(tzinfo=NamelessZone(zone))
+
+
+def test_a_start_in_dateutils_zone_from_a_string_of_rules_is_refused():
+    start = NINE_IN_BERLIN.replace(tzinfo=dateutil.tz.tzstr("CET-1CEST,M3.5.0,M10.5.0/3"))
+
+    with pytest.raises(InvalidSchedule, match="Pass tz"):
+        schedules.upcoming(DAY, start=start)
+
+
+def test_tz_takes_any_zone_that_has_its_name_as_key():
+    berlin = NamelessZone("Europe/Berlin")
+    berlin.key = "Europe/Berlin"  # as in dateutil 4
+
+    [first] = schedules.upcoming("0 9 * * *", tz=berlin, count=1)
+
+    assert first.tzinfo == ZoneInfo("Europe/Berlin")
 
 
 @pytest.mark.parametrize("define", [declare_schedule, put_schedule])
@@ -85,7 +120,7 @@ def test_a_start_in_a_nameless_zone_is_refused_if_its_time_of_day_would_move(
     settings.TIME_ZONE = project_zone
 
     with pytest.raises(InvalidSchedule, match="Pass tz"):
-        define(14 * DAY, start=nine_in_dateutils(start_zone))
+        define(14 * DAY, start=nine_in_nameless(start_zone))
 
 
 @pytest.mark.parametrize(
@@ -101,25 +136,25 @@ def test_a_start_in_a_nameless_zone_is_refused_if_its_time_of_day_would_move(
 )
 def test_a_start_in_a_nameless_zone_is_accepted_if_its_times_are_certain(settings, when, start_zone, tz):
     settings.TIME_ZONE = "Europe/Berlin"
-    start = nine_in_dateutils(start_zone)
+    start = nine_in_nameless(start_zone)
 
     assert schedules.upcoming(when, start=start, tz=tz, count=1) == [start]
 
 
 def test_a_start_in_a_nameless_zone_is_accepted_if_it_ends_before_the_clocks_change():
-    start = nine_in_dateutils("Europe/Berlin")
+    start = nine_in_nameless("Europe/Berlin")
 
     assert schedules.upcoming(DAY, start=start, end=start + 10 * DAY, count=1) == [start]
 
 
 def test_a_start_in_a_nameless_zone_is_refused_if_its_summer_time_began_years_later():
     with pytest.raises(InvalidSchedule, match="Pass tz"):
-        schedules.upcoming(DAY, start=nine_in_dateutils("Europe/Berlin").replace(year=1970))
+        schedules.upcoming(DAY, start=nine_in_nameless("Europe/Berlin").replace(year=1970))
 
 
 def test_a_start_in_the_projects_zone_is_accepted_at_a_time_that_the_clocks_skip(settings):
     settings.TIME_ZONE = "Europe/Berlin"
-    sunday_night = datetime(2026, 3, 15, 2, 30, tzinfo=dateutil.tz.gettz("Europe/Berlin"))
+    sunday_night = datetime(2026, 3, 15, 2, 30, tzinfo=NamelessZone("Europe/Berlin"))
 
     assert schedules.upcoming(DAY, start=sunday_night, count=1) == [sunday_night]
 

@@ -18,12 +18,14 @@ _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/Ci
 
 #: Where two zones change their clocks on different days, those are about this far apart, or further.
 _SHORTEST_DISAGREEMENT = timedelta(weeks=1)
-_END_OF_DATEUTILS_RULES = datetime(2038, 1, 1, tzinfo=UTC)
+
+#: dateutil 2 knows no later change of the clocks.
+_END_OF_CHECK = datetime(2038, 1, 1, tzinfo=UTC)
 
 
 def find_zone(tz: object) -> ZoneInfo:
     """Return a time zone by its name, in any letter case. Raises InvalidSchedule."""
-    name = clean_input(str(tz)[:RULE_LENGTH]).replace(" ", "_")
+    name = clean_input(str(getattr(tz, "key", None) or tz)[:RULE_LENGTH]).replace(" ", "_")
     with suppress(KeyError, ValueError, OSError):
         return ZoneInfo(name)
     zones = {each.lower(): each for each in zone_names()}
@@ -38,7 +40,7 @@ def named_zone_of(value: object) -> str | None:
     zone = value.tzinfo if isinstance(value, datetime) else None
     if zone is None or zone.utcoffset(None) is not None:  # only UTC and fixed offsets need no date
         return None
-    return getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, or pytz
+    return getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo and dateutil 4, or pytz
 
 
 def check_time_of_day_stays(
@@ -46,16 +48,16 @@ def check_time_of_day_stays(
 ) -> None:
     """Raise InvalidSchedule if an interval that counts in ``zone`` would leave its start's time of day.
 
-    This is for a start whose zone has rules but no name to store, as those of dateutil have.
+    This is for a start whose zone has rules but no name to store, as those of dateutil 2 have.
     """
     if interval % timedelta(days=1) or start.tzinfo is None or start.tzinfo.utcoffset(None) is not None:
         return
-    if start.tzname() == "UTC":  # dateutil reads even this from a file, but it only gives an instant
+    if start.tzname() == "UTC":  # dateutil 2 reads even this from a file, but it only gives an instant
         return
     step = interval * math.ceil(_SHORTEST_DISAGREEMENT / interval)
     at = start.astimezone(UTC)
     difference = _wall_time(at, zone) - _wall_time(at, start.tzinfo)
-    while step <= min(end or _END_OF_DATEUTILS_RULES, _END_OF_DATEUTILS_RULES) - at:
+    while step <= min(end or _END_OF_CHECK, _END_OF_CHECK) - at:
         at += step
         if _wall_time(at, zone) - _wall_time(at, start.tzinfo) != difference:
             raise InvalidSchedule(
