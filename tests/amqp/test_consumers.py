@@ -55,7 +55,9 @@ def test_duplicate_messages_are_applied_once_despite_killed_consumers(rabbit, mo
         assert killed.code == -signal.SIGKILL, killed
 
     with consumer() as first, consumer() as second, worker():
-        wait_until(lambda: len(set(recorded_payments())) == count and not rabbit.depth("payments")[0])
+        for goal in range(100, count + 1, 100):  # in stages, so that only a standstill uses up a wait
+            wait_until(lambda goal=goal: len(set(recorded_payments())) >= goal)
+        wait_until(lambda: not rabbit.depth("payments")[0])
         first.send(signal.SIGTERM), first.wait()
         wait_until(lambda: rabbit.depth("payments") == (0, 1))
         stop_consumer(second, rabbit)
