@@ -141,10 +141,27 @@ def test_a_start_in_a_nameless_zone_is_accepted_if_its_times_are_certain(setting
     assert schedules.upcoming(when, start=start, tz=tz, count=1) == [start]
 
 
-def test_a_start_in_a_nameless_zone_is_accepted_if_it_ends_before_the_clocks_change():
-    start = nine_in_nameless("Europe/Berlin")
+#: Berlin's clocks go forward two days later. The check reads the real time, so this is far ahead.
+FRIDAY_IN_2036 = datetime(2036, 3, 28, 9, tzinfo=NamelessZone("Europe/Berlin"))
 
-    assert schedules.upcoming(DAY, start=start, end=start + 10 * DAY, count=1) == [start]
+
+def test_a_start_in_a_nameless_zone_is_accepted_if_it_ends_before_the_clocks_change():
+    start = FRIDAY_IN_2036
+
+    assert schedules.upcoming(DAY, start=start, end=start + DAY, count=1) == [start]
+
+
+def test_a_start_in_a_nameless_zone_is_refused_if_it_ends_just_after_the_clocks_change():
+    with pytest.raises(InvalidSchedule, match="Pass tz"):
+        schedules.upcoming(DAY, start=FRIDAY_IN_2036, end=FRIDAY_IN_2036 + 3 * DAY)
+
+
+def test_a_start_in_a_nameless_zone_is_accepted_if_its_clocks_changed_only_in_the_past():
+    start = nine_in_nameless("America/Sao_Paulo").replace(year=2018, month=6)
+
+    [first] = schedules.upcoming(DAY, start=start, count=1)
+
+    assert first.astimezone(start.tzinfo).hour == 9
 
 
 def test_a_start_in_a_nameless_zone_is_refused_if_its_summer_time_began_years_later():

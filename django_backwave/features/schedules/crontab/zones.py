@@ -19,13 +19,14 @@ _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/Ci
 #: Where two zones change their clocks on different days, those are about this far apart, or further.
 _SHORTEST_DISAGREEMENT = timedelta(weeks=1)
 
-#: dateutil 2 knows no later change of the clocks.
-_END_OF_CHECK = datetime(2038, 1, 1, tzinfo=UTC)
+#: The rules of dateutil 2 end in that month.
+_END_OF_CHECK = datetime(2037, 10, 1, tzinfo=UTC)
 
 
 def find_zone(tz: object) -> ZoneInfo:
     """Return a time zone by its name, in any letter case. Raises InvalidSchedule."""
-    name = clean_input(str(getattr(tz, "key", None) or tz)[:RULE_LENGTH]).replace(" ", "_")
+    key = getattr(tz, "key", None) if isinstance(tz, tzinfo) else None
+    name = clean_input(str(key or tz)[:RULE_LENGTH]).replace(" ", "_")
     with suppress(KeyError, ValueError, OSError):
         return ZoneInfo(name)
     zones = {each.lower(): each for each in zone_names()}
@@ -54,17 +55,22 @@ def check_time_of_day_stays(
         return
     if start.tzname() == "UTC":  # dateutil 2 reads even this from a file, but it only gives an instant
         return
-    step = interval * math.ceil(_SHORTEST_DISAGREEMENT / interval)
-    at = start.astimezone(UTC)
-    difference = _wall_time(at, zone) - _wall_time(at, start.tzinfo)
-    while step <= min(end or _END_OF_CHECK, _END_OF_CHECK) - at:
-        at += step
+    utc_start = start.astimezone(UTC)
+    difference = _wall_time(utc_start, zone) - _wall_time(utc_start, start.tzinfo)
+    for at in _sample_coming_occurrences(utc_start, interval, min(end or _END_OF_CHECK, _END_OF_CHECK)):
         if _wall_time(at, zone) - _wall_time(at, start.tzinfo) != difference:
             raise InvalidSchedule(
                 f"The start {start} is in a time zone without a name, so its days would count in {zone.key}, "
                 f"and {start:%H:%M} would have moved by {at:%Y-%m-%d}. "
                 'Pass tz with the name of the zone that you mean, such as tz="Europe/Berlin".'
             )
+
+
+def _sample_coming_occurrences(start: datetime, interval: timedelta, end: datetime) -> list[datetime]:
+    """Return at most one occurrence for each week from now on, and the last one."""
+    numbers = range(max(0, math.ceil((datetime.now(UTC) - start) / interval)), (end - start) // interval + 1)
+    stride = math.ceil(_SHORTEST_DISAGREEMENT / interval)
+    return [start + number * interval for number in (*numbers[::stride], *numbers[-1:])]
 
 
 def _wall_time(instant: datetime, zone: tzinfo) -> datetime:
