@@ -141,19 +141,19 @@ def test_a_start_in_a_nameless_zone_is_accepted_if_its_times_are_certain(setting
     assert schedules.upcoming(when, start=start, tz=tz, count=1) == [start]
 
 
-#: Berlin's clocks go forward two days later. The check reads the real time, so this is far ahead.
-FRIDAY_IN_2036 = datetime(2036, 3, 28, 9, tzinfo=NamelessZone("Europe/Berlin"))
+#: Berlin's clocks go forward two days later.
+FRIDAY_BEFORE_SUMMER_TIME = datetime(2026, 3, 27, 9, tzinfo=NamelessZone("Europe/Berlin"))
 
 
 def test_a_start_in_a_nameless_zone_is_accepted_if_it_ends_before_the_clocks_change():
-    start = FRIDAY_IN_2036
+    start = FRIDAY_BEFORE_SUMMER_TIME
 
     assert schedules.upcoming(DAY, start=start, end=start + DAY, count=1) == [start]
 
 
 def test_a_start_in_a_nameless_zone_is_refused_if_it_ends_just_after_the_clocks_change():
     with pytest.raises(InvalidSchedule, match="Pass tz"):
-        schedules.upcoming(DAY, start=FRIDAY_IN_2036, end=FRIDAY_IN_2036 + 3 * DAY)
+        schedules.upcoming(DAY, start=FRIDAY_BEFORE_SUMMER_TIME, end=FRIDAY_BEFORE_SUMMER_TIME + 3 * DAY)
 
 
 def test_a_start_in_a_nameless_zone_is_accepted_if_its_clocks_changed_only_in_the_past():

@@ -15,7 +15,6 @@ from django_backwave.exceptions import InvalidSchedule
 
 _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."
 
-
 #: Where two zones change their clocks on different days, those are about this far apart, or further.
 _SHORTEST_DISAGREEMENT = timedelta(weeks=1)
 
@@ -45,7 +44,7 @@ def named_zone_of(value: object) -> str | None:
 
 
 def check_time_of_day_stays(
-    start: datetime, interval: timedelta, end: datetime | None, zone: ZoneInfo
+    start: datetime, interval: timedelta, end: datetime | None, zone: ZoneInfo, now: datetime | None
 ) -> None:
     """Raise InvalidSchedule if an interval that counts in ``zone`` would leave its start's time of day.
 
@@ -57,7 +56,8 @@ def check_time_of_day_stays(
         return
     utc_start = start.astimezone(UTC)
     difference = _wall_time(utc_start, zone) - _wall_time(utc_start, start.tzinfo)
-    for at in _sample_coming_occurrences(utc_start, interval, min(end or _END_OF_CHECK, _END_OF_CHECK)):
+    until = min(end or _END_OF_CHECK, _END_OF_CHECK)
+    for at in _sample_occurrences(utc_start, interval, now or utc_start, until):
         if _wall_time(at, zone) - _wall_time(at, start.tzinfo) != difference:
             raise InvalidSchedule(
                 f"The start {start} is in a time zone without a name, so its days would count in {zone.key}, "
@@ -66,9 +66,12 @@ def check_time_of_day_stays(
             )
 
 
-def _sample_coming_occurrences(start: datetime, interval: timedelta, end: datetime) -> list[datetime]:
-    """Return at most one occurrence for each week from now on, and the last one."""
-    numbers = range(max(0, math.ceil((datetime.now(UTC) - start) / interval)), (end - start) // interval + 1)
+def _sample_occurrences(
+    start: datetime, interval: timedelta, since: datetime, until: datetime
+) -> list[datetime]:
+    """Return at most one occurrence for each week of a period, and its last one."""
+    first = max(0, math.ceil((since - start) / interval))
+    numbers = range(first, (until - start) // interval + 1)
     stride = math.ceil(_SHORTEST_DISAGREEMENT / interval)
     return [start + number * interval for number in (*numbers[::stride], *numbers[-1:])]
 
