@@ -37,10 +37,14 @@ def find_zone(tz: object) -> ZoneInfo:
 
 def named_zone_of(value: object) -> str | None:
     """Return the name of a datetime's zone. None for UTC and fixed offsets, which only give an instant."""
-    zone = value.tzinfo if isinstance(value, datetime) else None
-    if zone is None or zone.utcoffset(None) is not None:  # only UTC and fixed offsets need no date
-        return None
+    zone = _changing_zone_of(value)
     return getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo and dateutil 4, or pytz
+
+
+def _changing_zone_of(value: object) -> tzinfo | None:
+    """Return a datetime's zone if its offset depends on the date, unlike UTC's or a fixed one."""
+    zone = value.tzinfo if isinstance(value, datetime) else None
+    return zone if zone is not None and zone.utcoffset(None) is None else None
 
 
 def check_time_of_day_stays(
@@ -50,15 +54,16 @@ def check_time_of_day_stays(
 
     This is for a start whose zone has rules but no name to store, as those of dateutil 2 have.
     """
-    if interval % timedelta(days=1) or start.tzinfo is None or start.tzinfo.utcoffset(None) is not None:
+    start_zone = _changing_zone_of(start)
+    if start_zone is None or interval % timedelta(days=1):
         return
     if start.tzname() == "UTC":  # dateutil 2 reads even this from a file, but it only gives an instant
         return
     utc_start = start.astimezone(UTC)
-    difference = _wall_time(utc_start, zone) - _wall_time(utc_start, start.tzinfo)
+    difference = _wall_time(utc_start, zone) - _wall_time(utc_start, start_zone)
     until = min(end or _END_OF_CHECK, _END_OF_CHECK)
     for at in _sample_occurrences(utc_start, interval, now or utc_start, until):
-        if _wall_time(at, zone) - _wall_time(at, start.tzinfo) != difference:
+        if _wall_time(at, zone) - _wall_time(at, start_zone) != difference:
             raise InvalidSchedule(
                 f"The start {start} is in a time zone without a name, so its days would count in {zone.key}, "
                 f"and {start:%H:%M} would have moved by {at:%Y-%m-%d}. "
