@@ -22,6 +22,7 @@ DUMP_TIMES = {
     "1.1.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "1.2.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
     "2.0.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
+    "2.1.0": datetime(2026, 3, 1, 11, 20, 1, tzinfo=UTC),
 }
 
 

@@ -15,4 +15,5 @@ RELEASES = {
     "1.1.0": "0032_sequences",
     "1.2.0": "0032_sequences",
     "2.0.0": "0032_sequences",
+    "2.1.0": "0032_sequences",
 }
