@@ -114,7 +114,7 @@ ALL_CONTESTANTS = (
         packages=("pgqueuer", "asyncpg", "uvloop"),
         worker=("-m", "benchmarks.apps.pgqueuer_app"),
         unfinished_sql="SELECT EXISTS (SELECT 1 FROM pgqueuer)",
-        tuning="async handlers, asyncpg, uvloop, batches of 250, concurrency without limit; no fence",
+        tuning="async handlers, asyncpg, uvloop, batches of 250, concurrency without limit",
         defaults=Defaults(
             worker=("-m", "benchmarks.apps.pgqueuer_app"), tuned="batches of 250 (default: 10); no scheduler"
         ),
