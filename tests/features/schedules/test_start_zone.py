@@ -176,6 +176,35 @@ def test_a_start_in_the_projects_zone_is_accepted_at_a_time_that_the_clocks_skip
     assert schedules.upcoming(DAY, start=sunday_night, count=1) == [sunday_night]
 
 
+@pytest.mark.parametrize("days_later", range(1, 8))
+def test_a_start_whose_occurrences_miss_the_hour_between_two_clock_changes_is_always_accepted(
+    settings, clock, days_later
+):
+    settings.TIME_ZONE = "America/Chicago"
+    start = datetime(2026, 1, 5, 1, tzinfo=NamelessZone("America/New_York"))
+    clock.advance(days=days_later)
+
+    [first] = schedules.upcoming(DAY, start=start, count=1)
+
+    assert first.astimezone(start.tzinfo).hour == 1
+
+
+@pytest.mark.parametrize("days_later", range(1, 8))
+@pytest.mark.parametrize(
+    ("start_zone", "hour", "project_zone"),
+    [("Asia/Jerusalem", 9, "Europe/Berlin"), ("America/New_York", 3, "America/Los_Angeles")],
+)
+def test_a_start_that_moves_on_only_a_few_days_of_a_year_is_always_refused(
+    settings, clock, days_later, start_zone, hour, project_zone
+):
+    settings.TIME_ZONE = project_zone
+    start = datetime(2026, 1, 5, hour, tzinfo=NamelessZone(start_zone))
+    clock.advance(days=days_later)
+
+    with pytest.raises(InvalidSchedule, match="Pass tz"):
+        schedules.upcoming(DAY, start=start)
+
+
 def test_a_crontab_ignores_the_zone_of_its_start():
     [first] = schedules.upcoming("0 9 * * *", start=NINE_IN_BERLIN, count=1)
 

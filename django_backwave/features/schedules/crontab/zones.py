@@ -7,6 +7,7 @@ import math
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import cache
+from itertools import count
 from zoneinfo import ZoneInfo, available_timezones
 
 from django_backwave.core.bounds import RULE_LENGTH
@@ -14,9 +15,6 @@ from django_backwave.core.text.user_input import clean_input
 from django_backwave.exceptions import InvalidSchedule
 
 _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."
-
-#: Where two zones change their clocks on different days, those are about this far apart, or further.
-_SHORTEST_DISAGREEMENT = timedelta(weeks=1)
 
 #: The rules of dateutil 2 end in that month.
 _END_OF_CHECK = datetime(2037, 10, 1, tzinfo=UTC)
@@ -60,10 +58,15 @@ def check_time_of_day_stays(
     if start.tzname() == "UTC":  # dateutil 2 reads even this from a file, but it only gives an instant
         return
     utc_start = start.astimezone(UTC)
-    difference = _wall_time(utc_start, zone) - _wall_time(utc_start, start_zone)
+    counted_start, meant_start = utc_start.astimezone(zone), utc_start.astimezone(start_zone)
     until = min(end or _END_OF_CHECK, _END_OF_CHECK)
-    for at in _sample_occurrences(utc_start, interval, now or utc_start, until):
-        if _wall_time(at, zone) - _wall_time(at, start_zone) != difference:
+    # Every occurrence is compared, because two zones may change their clocks only an hour apart.
+    for number in count(max(1, math.ceil(((now or utc_start) - utc_start) / interval))):
+        at = (counted_start + number * interval).astimezone(UTC)  # in a zone, Python adds wall-clock time
+        if at > until:
+            return
+        meant = meant_start + number * interval
+        if at.astimezone(start_zone).time() != meant.time() and not _is_skipped_by_clock_change(meant):
             raise InvalidSchedule(
                 f"The start {start} is in a time zone without a name, so its days would count in {zone.key}, "
                 f"and {start:%H:%M} would have moved by {at:%Y-%m-%d}. "
@@ -71,18 +74,8 @@ def check_time_of_day_stays(
             )
 
 
-def _sample_occurrences(
-    start: datetime, interval: timedelta, since: datetime, until: datetime
-) -> list[datetime]:
-    """Return at most one occurrence for each week of a period, and its last one."""
-    first = max(0, math.ceil((since - start) / interval))
-    numbers = range(first, (until - start) // interval + 1)
-    stride = math.ceil(_SHORTEST_DISAGREEMENT / interval)
-    return [start + number * interval for number in (*numbers[::stride], *numbers[-1:])]
-
-
-def _wall_time(instant: datetime, zone: tzinfo) -> datetime:
-    return instant.astimezone(zone).replace(tzinfo=None)
+def _is_skipped_by_clock_change(local: datetime) -> bool:
+    return local.astimezone(UTC).astimezone(local.tzinfo).time() != local.time()
 
 
 @cache
