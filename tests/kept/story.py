@@ -19,10 +19,12 @@ from django.test import override_settings
 import django_backwave
 from django_backwave import operations, testing
 from django_backwave.base import tenants
-from django_backwave.core.outcome import Succeeded
+from django_backwave.core.outcome import DIED_OF_SIGNAL_MESSAGE, Succeeded
 from django_backwave.core.protocol import Report
 from django_backwave.store.common import permits
 from django_backwave.store.common.settlements import build_settlement
+from django_backwave.store.maintenance.expire import expire_dead_worker
+from django_backwave.store.operate import cancel_requests
 from django_backwave.store.running import heartbeat
 from django_backwave.testing import inline_worker, run_jobs
 from tests.app.models import Voucher
@@ -60,6 +62,10 @@ def write_rows(clock):
         _store_a_tenants_job_and_schedule(clock)
         _fail_in_the_middle_of_a_key_list()
         _record_values_without_declared_types()
+        _detach_a_parent(clock)
+        _cancel_a_parent_and_then_its_child(clock)
+        _a_supervisor_sees_a_worker_die()
+        _request_a_running_jobs_cancel()
         _a_worker_dies_after_a_strict_commit(clock)
         _a_worker_dies(clock, {"schedules": ["code:kept-hourly"]})
         _a_deletion_and_a_replacement()
@@ -231,6 +237,36 @@ def _record_values_without_declared_types():
     django_backwave.send_event(waiting, "published", Decimal("0.10"))
 
 
+def _detach_a_parent(clock):
+    later = step.using(run_after=clock.now + HOUR / 2)
+    erased, remaining = later.enqueue("erased part"), later.enqueue("remaining part")
+    step.using(after=[erased, remaining]).enqueue("report without a part")
+    operations.delete([erased.id], cancel=True, detach=True, actor="7 anna")
+
+
+def _cancel_a_parent_and_then_its_child(clock):
+    orders = step.using(queue_name="orders")
+    parent = orders.using(run_after=clock.now + HOUR / 2).enqueue("cancelled parent")
+    child = orders.using(after=parent, if_failed="cancel").enqueue("twice cancelled child")
+    operations.cancel([parent.id], actor="7 anna")
+    run_jobs(queue="orders")
+    operations.cancel([child.id], actor="8 ben")
+
+
+def _a_supervisor_sees_a_worker_die():
+    step.using(queue_name="videos").enqueue("crashed")
+    _run_until_the_worker_dies("videos", attempt=SystemExit)
+    death = f"{DIED_OF_SIGNAL_MESSAGE}SIGSEGV"
+    expire_dead_worker(WORKER, ordered=False, death=death, jitter=lambda: 0.5, using="default")
+
+
+def _request_a_running_jobs_cancel():
+    """Leave a cancel that strict atomic work has committed, and that no sweep has carried out."""
+    running = step.using(queue_name="exports").enqueue("asked to stop")
+    _run_until_the_worker_dies("exports", attempt=SystemExit)
+    cancel_requests.insert_for_running_jobs([UUID(running.id)], None, using="default", now=None)
+
+
 def _a_worker_dies_after_a_strict_commit(clock):
     """Leave a job running whose success is only in its permit."""
 
@@ -320,6 +356,8 @@ def _a_worker_dies(clock, declared):
         queues=None,
         names=[step.job_name],
         concurrency=4,
+        lease=60.0,
+        process_scope="scope of shop-1",
         version=django_backwave.__version__,
         using="default",
         **declared,

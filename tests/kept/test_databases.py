@@ -10,10 +10,12 @@ from django.db import connection, transaction
 from django_backwave import JobState, first_time, operations, send_event, why
 from django_backwave.base import tenants
 from django_backwave.core.actions import RequeueResult
+from django_backwave.exceptions import ParentPruned
 from django_backwave.models import Job, Mark, Outgoing
 from django_backwave.models.readable import has_valid_types
 from django_backwave.monitoring.doctor import CheckLimits, Severity
 from django_backwave.monitoring.doctor.diagnosis import run_all_checks
+from django_backwave.store.operate.actions import carry_out_cancel_requests
 from django_backwave.testing import run_jobs, run_schedules, virtual_clock
 from tests.kept import rows, story
 from tests.kept.handlers import (
@@ -50,6 +52,9 @@ RELEASES_BEFORE_1_1 = [release for release in RELEASES if release.startswith(("0
 #: These have no lists of keys and no permits, and a step's result keeps only its declared types.
 RELEASES_BEFORE_2_0 = [release for release in RELEASES if release.startswith(("0.", "1."))]
 
+#: These have no detached parents, no requests for a cancel, and no record of how a worker died.
+RELEASES_BEFORE_2_1 = [release for release in RELEASES if release.startswith(("0.", "1.", "2.0."))]
+
 #: The jobs that do not succeed in the end, by label.
 OTHER_ENDS = {
     "dead": JobState.DEAD_LETTERED,
@@ -67,6 +72,9 @@ OTHER_ENDS = {
     "behind a dead head": JobState.WAITING,
     "failed loop": JobState.DEAD_LETTERED,
     "failed list": JobState.DEAD_LETTERED,
+    "cancelled parent": JobState.CANCELLED,
+    "twice cancelled child": JobState.CANCELLED,
+    "asked to stop": JobState.CANCELLED,
 }
 
 
@@ -102,6 +110,8 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             assert "secret" not in jobs_by_label()
             assert not reset.enqueue("twice", 7).created
             assert jobs_by_label().keys() >= {"outdated", "newest"}
+        assert_workers_death_is_explained(release)
+        carry_out_cancel_requests(using="default")  # as a real worker's sweep does
 
         runs = run_jobs(until=story.HOUR * 0.6, raise_errors=False)
         assert jobs_by_label()["paused"].job_state is JobState.READY
@@ -140,6 +150,8 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
         assert_loop_repeats_its_list_and_visits_only_listed_rows(release)
         assert_recorded_values_keep_their_types(release)
         assert_success_is_recovered_from_the_permit(release)
+        assert_detached_parent_keeps_its_place(release)
+        assert_twice_cancelled_child_stays_cancelled(release)
 
 
 def read_whole(release):
@@ -293,3 +305,29 @@ def assert_success_is_recovered_from_the_permit(release):
     committed = step.get_result(str(jobs_by_label()["committed"].pk))
 
     assert (committed.output, committed.tags) == ("from the permit", ("paid",))
+
+
+def assert_workers_death_is_explained(release):
+    if release in RELEASES_BEFORE_2_1:
+        return
+    reasons = {reason.code: reason for reason in why(jobs_by_label()["crashed"].pk).reasons}
+
+    assert "SIGSEGV" in reasons["worker-killed"].text
+
+
+def assert_detached_parent_keeps_its_place(release):
+    if release in RELEASES_BEFORE_2_1:
+        return
+    report = step.get_result(str(jobs_by_label()["report without a part"].pk))
+
+    assert [parent.output for parent in report.parents()] == ["remaining part"]
+    with pytest.raises(ParentPruned):
+        list(report.parents(as_given=True))
+
+
+def assert_twice_cancelled_child_stays_cancelled(release):
+    if release in RELEASES_BEFORE_2_1:
+        return
+    operations.requeue([jobs_by_label()["cancelled parent"].pk])
+
+    assert [run.result.output for run in run_jobs(queue="orders")] == ["cancelled parent"]
