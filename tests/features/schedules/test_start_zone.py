@@ -205,6 +205,26 @@ def test_a_start_that_moves_on_only_a_few_days_of_a_year_is_always_refused(
         schedules.upcoming(DAY, start=start)
 
 
+class AucklandWithoutItsLastSummer(NamelessZone):
+    """Keeps standard time after the last change of a zone's file, as dateutil 2 does."""
+
+    def __init__(self):
+        super().__init__("Pacific/Auckland")
+
+    def utcoffset(self, at):
+        return timedelta(hours=12) if at and (at.year, at.month) >= (2037, 9) else super().utcoffset(at)
+
+    def fromutc(self, at):
+        return at + timedelta(hours=12) if (at.year, at.month) >= (2037, 9) else super().fromutc(at)
+
+
+def test_a_start_in_the_projects_zone_is_accepted_although_its_rules_end_in_2037(settings):
+    settings.TIME_ZONE = "Pacific/Auckland"
+    start = NINE_IN_BERLIN.replace(tzinfo=AucklandWithoutItsLastSummer())
+
+    assert schedules.upcoming(DAY, start=start, count=1) == [start]
+
+
 def test_a_crontab_ignores_the_zone_of_its_start():
     [first] = schedules.upcoming("0 9 * * *", start=NINE_IN_BERLIN, count=1)
 

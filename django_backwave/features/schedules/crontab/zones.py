@@ -16,8 +16,8 @@ from django_backwave.exceptions import InvalidSchedule
 
 _ZONE_NAME_ADVICE = "Name a large city that has your time, in the form Region/City, such as Europe/Berlin."
 
-#: The rules of dateutil 2 end in that month.
-_END_OF_CHECK = datetime(2037, 10, 1, tzinfo=UTC)
+#: The rules of dateutil 2 end during that year.
+_END_OF_CHECK = datetime(2037, 1, 1, tzinfo=UTC)
 
 
 def find_zone(tz: object) -> ZoneInfo:
