@@ -11,7 +11,7 @@ from django_backwave import JobState, first_time, operations, send_event, why
 from django_backwave.base import tenants
 from django_backwave.core.actions import RequeueResult
 from django_backwave.exceptions import ParentPruned
-from django_backwave.models import Job, Mark, Outgoing
+from django_backwave.models import Job, Mark, Outgoing, Worker
 from django_backwave.models.readable import has_valid_types
 from django_backwave.monitoring.doctor import CheckLimits, Severity
 from django_backwave.monitoring.doctor.diagnosis import run_all_checks
@@ -111,6 +111,7 @@ def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release)
             assert not reset.enqueue("twice", 7).created
             assert jobs_by_label().keys() >= {"outdated", "newest"}
         assert_workers_death_is_explained(release)
+        assert_worker_keeps_what_a_takeover_needs(release)
         carry_out_cancel_requests(using="default")  # as a real worker's sweep does
 
         runs = run_jobs(until=story.HOUR * 0.6, raise_errors=False)
@@ -313,6 +314,14 @@ def assert_workers_death_is_explained(release):
     reasons = {reason.code: reason for reason in why(jobs_by_label()["crashed"].pk).reasons}
 
     assert "SIGSEGV" in reasons["worker-killed"].text
+
+
+def assert_worker_keeps_what_a_takeover_needs(release):
+    if release in RELEASES_BEFORE_2_1:
+        return
+    worker = Worker.objects.get(name=story.WORKER)
+
+    assert (worker.lease, worker.process_scope) == (60.0, "scope of shop-1")
 
 
 def assert_detached_parent_keeps_its_place(release):
