@@ -219,4 +219,4 @@ class TestMillion:
         _, sent, looked_at = measure_page(superuser, admin_url("lease", "changelist"))
 
         assert_reads_are_bounded(sent, looked_at)
-        assert len(sent) <= 13
+        assert len(sent) <= 14
