@@ -926,7 +926,7 @@ PERMITS = [
         ),
         ("revoked permit kept", _PERMITS, "rows.filter(pk=permit_id)._raw_delete(using)", "pass"),
         ("locked permit taken for revoked", _PERMITS, "    revoked.committing.update(found.values())\n", ""),
-        ("used permit taken for unused", _PERMITS, "if output is not None:", "if False:"),
+        ("used permit taken for unused", _PERMITS, "if output is None and detail is None:", "if True:"),
         (
             "sweep ignores permits",
             "store/maintenance/expire.py",
