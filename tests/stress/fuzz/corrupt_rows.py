@@ -5,9 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, connection, models, transaction
 from django.db.models import Model
 
+from django_backwave.models.fields import InstantField, JSONTextField
 from tests.client.arguments import malformed_tags
 
 EARLIER = datetime(2020, 1, 1, tzinfo=UTC)
@@ -61,6 +62,21 @@ VENDOR_LITERALS = {
         "numbers": ["4294967295"],
     },
 }
+
+#: What is written, by kind of field; and the vendor's own, by their names in ``VENDOR_LITERALS``.
+KINDS = {
+    InstantField: (INSTANTS, "instants"),
+    JSONTextField: ([*PAYLOADS, "'{}'", "'[1]'", "'[[]]'"], "payload"),
+    models.FloatField: (FLOATS, "floats"),
+    models.BooleanField: (["FALSE", "NULL", "7"], "numbers"),
+    models.IntegerField: (NUMBERS, "numbers"),
+    models.Field: (TEXTS, "texts"),
+}
+
+
+def corrupt_literals_for(field):
+    values, own = next(each for kind, each in KINDS.items() if isinstance(field, kind))
+    return [*values, *VENDOR_LITERALS[connection.vendor].get(own, ())]
 
 
 def write_literal(model: type[Model], pk: Any, column: str, literal: str) -> bool:

@@ -6,8 +6,7 @@ from django_backwave.core.states import JobState
 from django_backwave.models import Job, Mark
 from django_backwave.models.mark import PERMIT_NAME
 from django_backwave.store.maintenance.expire import expire
-from tests.stress.fuzz.corrupt_rows import EARLIER, write_literal
-from tests.stress.fuzz.test_corrupt_side_tables import corrupt_literals_for
+from tests.stress.fuzz.corrupt_rows import EARLIER, corrupt_literals_for, write_literal
 from tests.support.factories import OTHER_WORKER, claimed_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.only_on("postgres", "mysql")]

@@ -7,13 +7,11 @@ from io import StringIO
 
 import pytest
 from django.core.management import call_command
-from django.db import connection, models
 from django.urls import reverse
 
 from django_backwave.core.states import JobState
 from django_backwave.features.steps.store import events
 from django_backwave.models import Action, Attempt, Event, Job, Mark, Pause, Tag, Worker
-from django_backwave.models.fields import InstantField, JSONTextField
 from django_backwave.store.claim.claim import claim, scan
 from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.maintenance.expire import expire
@@ -24,12 +22,7 @@ from django_backwave.store.running import marks
 from tests.admin.conftest import staff_client
 from tests.stress.fuzz.corrupt_rows import (
     EARLIER,
-    FLOATS,
-    INSTANTS,
-    NUMBERS,
-    PAYLOADS,
-    TEXTS,
-    VENDOR_LITERALS,
+    corrupt_literals_for,
     write_literal,
 )
 from tests.support.factories import OTHER_WORKER, WORKER, claimed_job, make_report, ready_job, settle_reports
@@ -37,21 +30,6 @@ from tests.support.factories import OTHER_WORKER, WORKER, claimed_job, make_repo
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 QUEUE = "others"
-
-#: What is written, by kind of field; and the vendor's own, by their names in ``VENDOR_LITERALS``.
-KINDS = {
-    InstantField: (INSTANTS, "instants"),
-    JSONTextField: ([*PAYLOADS, "'{}'", "'[1]'", "'[[]]'"], "payload"),
-    models.FloatField: (FLOATS, "floats"),
-    models.BooleanField: (["FALSE", "NULL", "7"], "numbers"),
-    models.IntegerField: (NUMBERS, "numbers"),
-    models.Field: (TEXTS, "texts"),
-}
-
-
-def corrupt_literals_for(field):
-    values, own = next(each for kind, each in KINDS.items() if isinstance(field, kind))
-    return [*values, *VENDOR_LITERALS[connection.vendor].get(own, ())]
 
 
 def make_row_factories(job):
