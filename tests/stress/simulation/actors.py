@@ -65,10 +65,12 @@ class Actor:
             if happens("hint-lost", self.name, host.index) is not None:
                 self._world.saw("notification lost")
                 continue
-            self._world.at(draw.between(0.0002, 0.02), partial(host.wake, queue, lane, more=more))
+            # It is for the process that listens now, which hears nothing while it is frozen.
+            wake = partial(host.wake, queue, lane, more=more)
+            self._world.at(draw.between(0.0002, 0.02), wake, host.process)
             if happens("hint-doubled", self.name, host.index) is not None:
                 self._world.saw("notification doubled")
-                self._world.at(draw.between(0.0, 0.5), partial(host.wake, queue, lane, more=more))
+                self._world.at(draw.between(0.0, 0.5), wake, host.process)
 
 
 class EnqueueingClient(Actor):

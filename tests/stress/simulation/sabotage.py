@@ -266,7 +266,7 @@ SABOTAGES = [
         "a worker notices no freeze",
         ("frozen",),
         _make_patcher(driver, "FROZEN_AFTER_HEARTBEATS", 1000.0),
-        first=(28, 0),
+        first=(28, 28),
     ),
     Sabotage(
         "a renewal makes a handler forget that it has seen its lease lost",
@@ -326,7 +326,7 @@ SABOTAGES = [
         "an atomic job commits in spite of the fence",
         ("ledger",),
         _allow_commit_without_lease,
-        first=(61, 10),
+        first=(95, 43),
     ),
     Sabotage("the pruning takes everything", ("lost",), _make_patcher(retention, "prune", _delete_all_jobs)),
     Sabotage(
