@@ -65,12 +65,10 @@ class Actor:
             if happens("hint-lost", self.name, host.index) is not None:
                 self._world.saw("notification lost")
                 continue
-            # It is for the process that listens now, which hears nothing while it is frozen.
-            wake = partial(host.wake, queue, lane, more=more)
-            self._world.at(draw.between(0.0002, 0.02), wake, host.process)
+            self._world.at(draw.between(0.0002, 0.02), partial(host.wake, queue, lane, more=more))
             if happens("hint-doubled", self.name, host.index) is not None:
                 self._world.saw("notification doubled")
-                self._world.at(draw.between(0.0, 0.5), wake, host.process)
+                self._world.at(draw.between(0.0, 0.5), partial(host.wake, queue, lane, more=more))
 
 
 class EnqueueingClient(Actor):
