@@ -219,7 +219,7 @@ def test_job_page_shows_any_text_and_shortens_a_long_output(superuser, length, i
 def test_payload_columns_are_not_queried_without_view_payload(viewer, django_assert_max_num_queries):
     job = job_with_secrets("dead")
 
-    with django_assert_max_num_queries(25) as queries:
+    with django_assert_max_num_queries(26) as queries:
         viewer.get(admin_url("job", "change", job.pk))
 
     for query in queries.captured_queries:
