@@ -86,7 +86,10 @@ def _copy_database(alias, folder, stack):
     else:
         tables = connection.introspection.table_names()
         _execute_sql(
-            f"CREATE DATABASE {name}", *(f"CREATE TABLE {name}.{each} LIKE {each}" for each in tables)
+            f"CREATE DATABASE {name}",
+            *(f"CREATE TABLE {name}.{each} LIKE {each}" for each in tables),
+            # Without these rows, the doctor reports that the shard is not migrated.
+            f"INSERT INTO {name}.django_migrations SELECT * FROM django_migrations",  # noqa: S608
         )
     return name
 
