@@ -223,10 +223,10 @@ SABOTAGES = [
     ),
     Sabotage(
         "the guard does not ask whether the lease is live",
-        ("one-live-lease", "provenance"),
+        ("one-live-lease", "provenance", "frozen"),
         lambda: _remove_guard_conditions("AND j.lease_expires_at > {now}"),
         ("postgres",),
-        first=(0, 10),
+        first=(0, 16),
     ),
     Sabotage(
         "the guard asks neither for the worker nor for the attempt",
