@@ -65,7 +65,7 @@ def render_overview(request: HttpRequest, *, nonce: Any = None) -> str:
     context |= {
         "databases": databases.render_database_bar(site),
         "gaps": gaps,
-        "nonce": nonce,
+        "csp_nonce": nonce,
         "unattended": request.GET.get("screen") == "on",
         "unattended_url": url_with_parameter(request, "screen", "on"),
     }
