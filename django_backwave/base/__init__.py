@@ -5,6 +5,8 @@
 - ``reprs.py`` shortens a value for a message.
 - ``internal_signals.py`` has the private signals for ``contrib``.
 - ``task_receivers.py`` checks whether Django's task signals have receivers.
+- ``task_types.py`` has the types of any task, result and context.
+- ``shell_patch.py`` patches the auto-imports of ``manage.py shell``.
 - ``admin_emails.py`` reads the ``ADMINS`` setting for alerts and their system check.
 - ``tenants.py`` returns and activates the current tenant, and ``tenant_schemas.py`` carries a schema of
   django-tenants from one thread to another. ``tenant_apps.py`` reads that package's settings.

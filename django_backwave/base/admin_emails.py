@@ -10,8 +10,7 @@ from django.utils.functional import Promise
 def admin_addresses() -> list[str]:
     """Return the addresses. Raises ImproperlyConfigured if there are none, or if an entry can't be used.
 
-    Django 5.2 mails only to (name, address) pairs, and 6.0 wants plain addresses. An alert must not be lost
-    over that difference, so both forms are accepted on every version.
+    Django has deprecated (name, address) pairs, but still mails to them, so both forms are accepted.
     """
     admins: object = settings.ADMINS
     if not admins:

@@ -34,7 +34,7 @@ def _why_mail_is_not_sent() -> str:
         admin_addresses()
     except ImproperlyConfigured as error:
         return str(error)
-    given: Any = settings  # MAILERS replaces EMAIL_BACKEND in Django 6.1
+    given: Any = settings  # EMAIL_BACKEND is deprecated, but counts in a project without MAILERS
     backend = given.MAILERS.get("default", {}).get("BACKEND", "") if given.is_overridden("MAILERS") else ""
     backend = backend or (given.EMAIL_BACKEND if given.is_overridden("EMAIL_BACKEND") else "")
     office = getattr(settings, "POST_OFFICE", {})

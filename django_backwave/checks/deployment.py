@@ -3,14 +3,14 @@
 from typing import Any
 
 from django.core.checks import CheckMessage, Warning
+from django.tasks import task_backends
 
 from django_backwave import conf
-from django_backwave.compat import TASKS_PACKAGE, task_backends
 
 #: Django's backends that don't store tasks, each with a description for the warning.
 DEVELOPMENT_BACKENDS = {
-    f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend": "runs tasks inside the request",
-    f"{TASKS_PACKAGE}.backends.dummy.DummyBackend": "never runs a task",
+    "django.tasks.backends.immediate.ImmediateBackend": "runs tasks inside the request",
+    "django.tasks.backends.dummy.DummyBackend": "never runs a task",
 }
 
 

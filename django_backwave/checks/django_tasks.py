@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 
 from django.core.checks import CheckMessage, Info, Warning
+from django.tasks import signals
 
-from django_backwave import compat
 from django_backwave.base.task_receivers import project_receivers, receiver_path
 from django_backwave.checks.settings import backwave_backend_options
 from django_backwave.client import registry
@@ -45,13 +45,13 @@ def _job_names_of_backend(alias: str) -> list[str]:
 
 
 def check_backport_receivers() -> Iterator[CheckMessage]:
-    """Report receivers of the backport's signals on a Django that has signals of its own (I001).
+    """Report receivers of the backport's signals, which jobs don't send (I001).
 
     That is only information, because the receivers may serve another backend, which sends those signals.
     """
     backport_signals = sys.modules.get(f"{_BACKPORT}.signals")
     for name in ("task_enqueued", "task_started", "task_finished"):
-        sent, backported = getattr(compat, name), getattr(backport_signals, name, None)
+        sent, backported = getattr(signals, name), getattr(backport_signals, name, None)
         if backported is None or backported is sent:
             continue
         connected = project_receivers(sent)

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from functools import cache
 from typing import TYPE_CHECKING, TypeGuard, cast
 
+from django.tasks import task_backends
 from django.utils.module_loading import import_string
 
-from django_backwave.compat import AnyTask, task_backends
+from django_backwave.base.task_types import AnyTask
 
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend

@@ -4,16 +4,13 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+from django.tasks import DEFAULT_TASK_QUEUE_NAME
+from django.tasks.base import DEFAULT_TASK_PRIORITY, TASK_MAX_PRIORITY, TASK_MIN_PRIORITY
+from django.tasks.exceptions import InvalidTaskBackend
+
 from django_backwave.base.reprs import short_repr
 from django_backwave.client import name_checks
 from django_backwave.client.options import check_options
-from django_backwave.compat import (
-    DEFAULT_TASK_PRIORITY,
-    DEFAULT_TASK_QUEUE_NAME,
-    TASK_MAX_PRIORITY,
-    TASK_MIN_PRIORITY,
-    InvalidTaskBackend,
-)
 from django_backwave.exceptions import InvalidJob
 
 #: The job options for which ``OPTIONS`` can set defaults.

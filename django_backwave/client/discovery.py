@@ -13,6 +13,7 @@ from typing import Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.tasks import Task
 from django.utils.module_loading import module_has_submodule
 
 from django_backwave import conf
@@ -20,7 +21,6 @@ from django_backwave.add_ons import CELERY_DISCOVERY_MODULE
 from django_backwave.client import registry
 from django_backwave.client.arguments.skipped_imports import is_importing_for_annotation
 from django_backwave.client.jobs import BackWaveTask, as_backwave_task
-from django_backwave.compat import Task
 from django_backwave.logs import get_logger
 
 # Discovery logs only when an import fails while a job's result is being read, hence the logger's name.

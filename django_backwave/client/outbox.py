@@ -13,6 +13,7 @@ from django.db import connections
 
 from django_backwave import conf, mistakes, shards
 from django_backwave.base.ids import timestamp_of_id
+from django_backwave.base.task_types import AnyTask
 from django_backwave.base.timestamps import to_utc
 from django_backwave.client import results
 from django_backwave.client.backend_lookup import DEFAULT_BACKEND
@@ -20,7 +21,6 @@ from django_backwave.client.builtin_jobs import builtin_job, insert, new_job
 from django_backwave.client.context import JobContext
 from django_backwave.client.prepared import PreparedEnqueue, to_prepared_enqueue
 from django_backwave.client.receipts import EnqueueTracker
-from django_backwave.compat import AnyTask
 from django_backwave.conf import all_job_databases, usual_database
 from django_backwave.core import task_header
 from django_backwave.core.bridge import DELIVER, OUTBOX, snooze_seconds

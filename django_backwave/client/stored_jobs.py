@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from django.tasks.exceptions import TaskResultDoesNotExist
+
 from django_backwave import conf
 from django_backwave.client import key_results, placement, results
 from django_backwave.client.name_checks import check_discard_done_flag, check_operator_note
-from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.actions import CancelResult, DiscardResult, RequeueResult
 from django_backwave.store.database.sqlite_write_lock import take_sqlite_write_lock
 from django_backwave.store.operate import actions, cross_shard

@@ -51,7 +51,7 @@ def resolve_shard_aliases(values: Sequence[str] | None, *, returncode: int = 1) 
 def databases_for_checks() -> list[str] | None:
     """Return the ``databases`` argument for Django's system checks: an empty list with shards, or else None.
 
-    Since Django 6.1, the model checks connect to each MariaDB or MySQL alias unless ``databases`` is given.
+    Django's model checks connect to each MariaDB or MySQL alias unless ``databases`` is given.
     One unreachable shard would then keep the command from starting.
     """
     with suppress(ImproperlyConfigured):  # the system checks report that error

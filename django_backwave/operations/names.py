@@ -4,10 +4,10 @@ from contextlib import suppress
 
 from django.db import OperationalError
 from django.db.models import Q
+from django.tasks import task_backends
 
 from django_backwave import conf
 from django_backwave.client import discovery, limits, registry
-from django_backwave.compat import task_backends
 from django_backwave.core import bridge
 from django_backwave.core.limiting.limits import limit_of
 from django_backwave.core.text.user_input import (

@@ -14,12 +14,12 @@ from functools import wraps
 from typing import Any
 
 from django.db import connections
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.test.testcases import DatabaseOperationForbidden
 
 from django_backwave import mistakes
 from django_backwave.client import placement
 from django_backwave.client.results import JobResult
-from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import SchemaMismatch
 from django_backwave.models import Job
 from django_backwave.store.database.aliases import aliases_with_jobs

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_backwave import conf, shards
+from django_backwave.base.task_types import AnyTask
 from django_backwave.client import placement, receipts
 from django_backwave.client.enqueue import shard_choice
 from django_backwave.client.enqueue.insert import insert_jobs, outbox_alias, resolve_delay
 from django_backwave.client.enqueue.new_jobs import CALL_INDEX_NOTE, build_jobs
 from django_backwave.client.jobs import as_backwave_task
 from django_backwave.client.prepared import to_prepared_enqueue
-from django_backwave.compat import AnyTask
 from django_backwave.core.work import NewJob
 from django_backwave.exceptions import InvalidJob
 from django_backwave.store.database.transactions import atomic_write

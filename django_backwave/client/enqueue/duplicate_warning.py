@@ -18,8 +18,8 @@ from django_backwave.core.keys import Admission, Window
 from django_backwave.core.states import GIVEN_UP
 
 if TYPE_CHECKING:
+    from django_backwave.base.task_types import AnyTask
     from django_backwave.client.results import JobResult
-    from django_backwave.compat import AnyTask
     from django_backwave.core.work import NewJob
     from django_backwave.store.enqueue.unique.result import EnqueueResult
 

@@ -7,10 +7,10 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from django_backwave import shards
+from django_backwave.base.task_types import AnyTask
 from django_backwave.client import delays, receipts, results
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.prepared import to_prepared_enqueue
-from django_backwave.compat import AnyTask
 from django_backwave.core.work import NewJob
 from django_backwave.store.enqueue import enqueue
 

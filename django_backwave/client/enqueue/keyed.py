@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from django_backwave.base.task_types import AnyTask
 from django_backwave.client import key_results, receipts
 from django_backwave.client.enqueue import duplicate_warning
 from django_backwave.client.enqueue.new_jobs import CALL_INDEX_NOTE
 from django_backwave.client.prepared import to_prepared_enqueue
-from django_backwave.compat import AnyTask
 from django_backwave.core.work import NewJob
 from django_backwave.store.enqueue.keyed import enqueue_by_key
 from django_backwave.store.enqueue.unique.result import Refused

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django_backwave import conf, shards
+from django_backwave.base.task_types import AnyTask
 from django_backwave.client import key_results, receipts
 from django_backwave.client.discovery import task_for_name
 from django_backwave.client.enqueue import duplicate_warning, shard_choice
@@ -13,7 +14,6 @@ from django_backwave.client.enqueue.insert import outbox_alias, resolve_delay
 from django_backwave.client.enqueue.new_jobs import build_job
 from django_backwave.client.jobs import as_backwave_task
 from django_backwave.client.prepared import PreparedEnqueue
-from django_backwave.compat import AnyTask
 from django_backwave.core.operation import Resolution
 from django_backwave.exceptions import InvalidJob
 from django_backwave.store.database import clock, transactions

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from django.db import DatabaseError, connections, transaction
+from django.tasks.signals import task_enqueued
 
 from django_backwave import conf
 from django_backwave.base.reprs import short_repr
 from django_backwave.base.task_receivers import has_enqueue_receivers, schema_sends_task_signals
-from django_backwave.compat import task_enqueued
 
 if TYPE_CHECKING:
     from django_backwave.client.backend import BackWaveBackend

@@ -13,6 +13,7 @@ from asgiref.sync import sync_to_async
 from django.db import DatabaseError, InterfaceError
 from django.db.models import Q
 from django.db.models.manager import BaseManager
+from django.tasks import Task
 
 from django_backwave.base.reprs import short_repr
 from django_backwave.client.arguments.model_references import ModelReference
@@ -20,7 +21,6 @@ from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.name_checks import check_step_name
 from django_backwave.client.parent_options import parse_if_failed
 from django_backwave.client.relatives import Relatives
-from django_backwave.compat import Task
 from django_backwave.core.bounds import MARK_LENGTH, NAME_LENGTH
 from django_backwave.core.error_chains import add_error_note
 from django_backwave.core.outcome import (

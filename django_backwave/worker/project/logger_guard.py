@@ -9,7 +9,7 @@ from django_backwave.logs import get_logger
 logger = get_logger("worker")
 
 #: This package's loggers, and the loggers with which Django reports failed jobs and broken receivers.
-GUARDED_PREFIXES = ("django_backwave", "django.tasks", "django_tasks", "django.dispatch")
+GUARDED_PREFIXES = ("django_backwave", "django.tasks", "django.dispatch")
 
 
 class LoggerGuard:

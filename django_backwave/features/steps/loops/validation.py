@@ -5,9 +5,9 @@ from typing import Any
 from django.db import router
 from django.db.models import QuerySet
 from django.db.models.query import ModelIterable
+from django.tasks import Task
 
 from django_backwave.base.reprs import short_repr
-from django_backwave.compat import Task
 from django_backwave.features.steps.loops.filters import is_filtered_by_own_slice
 from django_backwave.features.steps.loops.keyset import database_to_read
 from django_backwave.models.routing import chosen_database
