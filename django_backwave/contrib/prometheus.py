@@ -15,6 +15,7 @@ from prometheus_client import Metric
 from prometheus_client.registry import Collector
 
 from django_backwave.amqp import receivers
+from django_backwave.base import extras
 from django_backwave.client import discovery, registry
 from django_backwave.core.states import GIVEN_UP, AttemptOutcome
 from django_backwave.core.tally import DIFFERENT, MAX_QUEUES, SAME, UNTIMED, bucket_upper_bound, sum_by_key
@@ -26,6 +27,8 @@ from django_backwave.monitoring.reads.metrics import Metrics
 from django_backwave.monitoring.reads.waits.lane_waits import WaitCause
 from django_backwave.store.database.aliases import aliases_with_jobs
 from django_backwave.store.reads import tally
+
+extras.require("prometheus")
 
 #: The type, the labels besides "database", and the help text of each metric.
 METRICS = {

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any
 
 import sentry_sdk
@@ -144,29 +143,6 @@ def _filter_event(event: Any) -> Any:
     return _mask_parts(event, secrets)
 
 
-def _filter_transaction(event: Any) -> Any:
-    """Filter a transaction of SDK 2.x, whose spans pass no callback when they end."""
-    has_secrets = bool(_secrets_to_hide())
-    own_thread = _thread_of((event.get("contexts") or {}).get("trace") or {})
-    for span in event.get("spans") or ():
-        # A thread that this attempt has started may have worked for another attempt.
-        if has_secrets or (_thread_of(span) != own_thread and _was_secret_in_use_since(_start_of(span))):
-            span["description"] = span.get("op")
-            span["data"] = _without_texts(span.get("data") or {})
-            span.pop("tags", None)
-    return _filter_event(event)
-
-
-def _thread_of(span: Any) -> Any:
-    return (span.get("data") or {}).get("thread.id")
-
-
-def _start_of(span: Any) -> float:
-    """Return a span's start, which is text in a transaction. An unknown start counts as long ago."""
-    start = span.get("start_timestamp") or 0.0
-    return datetime.fromisoformat(start).timestamp() if isinstance(start, str) else start
-
-
 def _filter_breadcrumb(crumb: Any) -> Any:
     """Filter a breadcrumb when it is made, because its thread may send it with a later attempt's event."""
     if not (secrets := _secrets_to_hide()):
@@ -184,7 +160,8 @@ def _filter_span(span: Any) -> Any:
     if span["span_id"] in _running_by_span_id:  # an attempt's own span has only what our hook gave it
         return span
     secrets = _secrets_to_hide()
-    if not secrets and not (_may_work_for_any_attempt() and _was_secret_in_use_since(_start_of(span))):
+    started_at = span.get("start_timestamp") or 0.0  # an unknown start counts as long ago
+    if not secrets and not (_may_work_for_any_attempt() and _was_secret_in_use_since(started_at)):
         return span
     attributes = _mask(_without_texts(span["attributes"]), secrets)
     return span | {"name": attributes.get("sentry.op", "span"), "attributes": attributes}
@@ -229,7 +206,6 @@ _FILTERS_BY_OPTION: dict[str, Callable[[Any], Any]] = {
     "before_send": _filter_event,
     "before_send_log": _filter_log,
     "before_send_span": _filter_span,
-    "before_send_transaction": _filter_transaction,
 }
 
 
@@ -241,6 +217,4 @@ def _add_client_filters() -> None:
     for option, filter_item in _FILTERS_BY_OPTION.items():
         callback = client.options.get(option)
         if not isinstance(callback, _FilteredCallback):
-            # SDK 2.x also accepts some callbacks as experiments, which the option would override.
-            callback = callback or (client.options.get("_experiments") or {}).get(option)
             client.options[option] = _FilteredCallback(filter_item, callback)

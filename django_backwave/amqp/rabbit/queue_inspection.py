@@ -1,6 +1,5 @@
 """Asks RabbitMQ about broker queues, for the doctor and at a consumer's startup."""
 
-import re
 from collections.abc import Iterable
 from concurrent.futures import Future
 from typing import Any, NamedTuple
@@ -20,10 +19,6 @@ STREAM_PROBLEM = (
     "a stream gives a consumer only what comes while it runs, so messages are lost at each deploy or crash"
 )
 STREAM_REMEDY = "Bind a quorum queue to the same exchange, and consume that"
-
-#: Streams are detected by whether a queue accepts ``x-stream-offset``. Older RabbitMQ versions may accept it
-#: for any queue.
-_MIN_VERSION_TO_DETECT_STREAMS = (3, 10)
 
 
 class QueueDepth(NamedTuple):
@@ -76,8 +71,7 @@ class _QueueInspector(Connection):
 
         def on_declared(frame: Any) -> None:
             depth = self._found[queue] = QueueDepth(frame.method.message_count, frame.method.consumer_count)
-            version = re.findall(r"\d+", str(self._pika.server_properties.get("version")))[:2]
-            if passive and tuple(map(int, version)) >= _MIN_VERSION_TO_DETECT_STREAMS:
+            if passive:
                 self._detect_stream(queue, depth)
             else:
                 self._inspect_next_queue()

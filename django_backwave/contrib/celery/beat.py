@@ -48,8 +48,7 @@ def send(context: JobContext, name: str) -> None:
     scheduler = _make_scheduler()
     entry = scheduler.schedule[name]
     # Record this job's id on the task, so that the schedule can find the task and show its outcome.
-    # Use a custom option, because the option "headers" would collide with the headers that the task's
-    # route or class sets.
+    # Use a custom option, because the task's class may replace the option "headers".
     entry.options = {**entry.options, SENDER_OPTION: str(context.job_id)}
     if isinstance(headers := entry.options.get("headers"), dict):
         entry.options["headers"] = headers.copy()  # or Sentry would write its check-in into the settings

@@ -34,7 +34,6 @@ def current_app_candidates() -> list[Any]:
 @contextmanager
 def without_django_setup() -> Iterator[None]:
     """Keep Celery from setting Django up again, and from running the checks, when it imports tasks."""
-    # Patch the Django fixups of all apps: in Celery 5.6, each fixup reacts when any app imports its tasks.
     owners = (getattr(each, "__self__", None) for each in receivers_of(signals.import_modules))
     fixups = [each.worker_fixup for each in owners if isinstance(each, DjangoFixup)]
     for fixup in fixups:

@@ -19,13 +19,14 @@ from celery.worker.request import Request
 from django.core.management.base import CommandError
 from kombu import serialization
 
+from django_backwave.base import extras
 from django_backwave.contrib.celery import private_api, untraced_outcomes
 from django_backwave.contrib.celery.messages import Message
 from django_backwave.worker import clock
 from django_backwave.worker.project.suppress_tracing import unsampled_trace_headers
 
 #: The Celery versions that the package is tested with, as a pip requirement.
-TESTED_VERSIONS = "celery>=5.3.6,<5.8"
+TESTED_VERSIONS = f"celery>={extras.LIBRARIES['celery'].minimum},<5.8"
 
 _self_test_lock = threading.Lock()
 

@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 from billiard.einfo import ExceptionInfo
-from celery import VERSION, signals, states
+from celery import signals, states
 from celery.exceptions import NotRegistered, TimeLimitExceeded
 from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed, DecodeError
@@ -76,7 +76,7 @@ def report_timeout(request: Any, error: TimeLimitExceeded) -> None:
     if type(request).on_timeout is Request.on_timeout:
         with tolerate_hook_errors(request):
             request.on_timeout(False, seconds)
-            is_sent = VERSION >= (5, 7)
+            is_sent = True  # ``on_timeout`` sends ``task_failure``, unless an errback or a hook raises first
         if not is_sent:
             _send_failure_signal(request, error, info)
         with tolerate_hook_errors(request):
