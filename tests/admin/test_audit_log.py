@@ -8,7 +8,7 @@ from tests.features.schedules.handlers import tick
 from tests.store.limits.handlers import export, push
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres")]
 
 ACTIONS = admin_url("action", "changelist")
 

@@ -32,7 +32,11 @@ from tests.admin.conftest import admin_url, page_messages
 from tests.admin.forms import form_on_page
 from tests.support.processes import WAIT_TIMEOUT
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 REPEATABLE_READ = {
     "postgresql": "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL REPEATABLE READ",

@@ -31,7 +31,11 @@ from tests.admin.click_support import (
 from tests.admin.conftest import page_messages
 from tests.support.processes import WAIT_TIMEOUT
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 
 def levels_and_texts(response):

@@ -22,7 +22,7 @@ from tests.admin.click_support import (
 from tests.admin.conftest import page_messages
 from tests.features.schedules.handlers import tick
 
-pytestmark = [pytest.mark.django_db, pytest.mark.urls(__name__)]
+pytestmark = [pytest.mark.django_db, pytest.mark.urls(__name__), pytest.mark.repeat_on("postgres", "mysql")]
 
 JOBS = "/billing/django_backwave/job/"
 

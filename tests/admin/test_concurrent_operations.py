@@ -14,7 +14,7 @@ from tests.admin.forms import form_data
 from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, sweep
 from tests.store.races import run_concurrently
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres", "mysql")]
 
 JOB_COUNT = 12
 PARTICIPLES = {

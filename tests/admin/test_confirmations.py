@@ -21,7 +21,7 @@ from tests.store.latches.support import (
 )
 from tests.support.factories import ERROR
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.repeat_on("postgres")]
 
 JOBS = admin_url("job", "changelist")
 

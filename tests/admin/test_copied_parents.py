@@ -12,7 +12,7 @@ from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url
 from tests.admin.forms import submit_enqueue_form
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 declined = []
 

@@ -16,11 +16,7 @@ from tests.store.limits.handlers import push
 from tests.store.limits.support import enqueue_for_tenants, start_jobs
 from tests.support.factories import ready_job
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def report_url(page):

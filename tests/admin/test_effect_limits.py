@@ -13,7 +13,7 @@ from tests.admin.conftest import admin_url, page_messages
 from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, sweep
 from tests.support.commands import call_backwave_command
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.repeat_on("postgres")]
 
 KEYED = {"queue_name": "mail", "key": "invoice:7", "unique_for": "unfinished"}
 WAITS = "1 job that comes next now waits for the requeued work."

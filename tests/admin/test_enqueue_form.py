@@ -24,7 +24,7 @@ from tests.admin.forms import enqueue_form_data, submit_enqueue_form
 from tests.app.models import Entry
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from tests.support.factories import (
     settle_reports,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def get_job_list(client, **query):

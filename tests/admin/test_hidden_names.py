@@ -15,7 +15,7 @@ from django_backwave.views import monitoring
 from tests.admin.conftest import VIEW_PERMISSIONS, admin_url, staff_client
 from tests.support.commands import call_backwave_command
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 ADDRESS = "zq-ana"
 OPERATOR = (*VIEW_PERMISSIONS, "view_pause", "view_schedule", "cancel_job", "requeue_job", "operate_job")

@@ -30,12 +30,7 @@ from tests.admin.forms import confirm_all, form_data
 from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, sweep
 from tests.support.factories import now_plus, ready_job
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 JOBS = admin_url("job", "changelist")
 

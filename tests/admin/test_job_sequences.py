@@ -11,7 +11,7 @@ from tests.admin.forms import confirm_all
 from tests.monitoring.support import OVERVIEW_URL
 from tests.store.sequences.support import job_states, plain, planned_errors
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def link(page, text):

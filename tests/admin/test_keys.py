@@ -32,7 +32,7 @@ from tests.store.latches.support import enqueue_job
 from tests.store.operate.support import newest_generation
 from tests.support.factories import LEASE, NOW, WORKER, claim, job_row, now_plus, ready_job, snapshot_tables
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 MARKUP = "<script>alert('1')</script>&amp;\"%s{0}"
 
@@ -738,7 +738,7 @@ def test_empty_key_list_says_no_keys(superuser):
         assert "No keys here." in superuser.get(admin_url("key", "changelist"), query).content.decode()
 
 
-@pytest.mark.extra
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize("literal", ["x'ff'", "'nonsense'"])
 @pytest.mark.parametrize("model", [Key, Job])

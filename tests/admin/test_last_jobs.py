@@ -13,11 +13,7 @@ from tests.admin.forms import submit_enqueue_form
 from tests.features.schedules.handlers import daily, tick
 from tests.features.schedules.support import HOUR, declare_schedule, run_schedulers_for, start_scheduler
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def listed_ids(client, schedule_id):

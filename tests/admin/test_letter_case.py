@@ -8,7 +8,7 @@ from tests.features.schedules.handlers import tick
 from tests.store.limits import handlers  # noqa: F401 - they declare the limit "export"
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def listed(client, model, **query):

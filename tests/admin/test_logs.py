@@ -10,8 +10,6 @@ from django_backwave.base.ids import new_id
 from django_backwave.models import Job, Log
 from tests.admin.conftest import admin_url, job_with_secrets
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 LINE = "2026-03-01T23:30:00.250Z WARNING shop: <script>s3cret-log</script>\n"
 
 

@@ -20,7 +20,7 @@ from tests.support.bulk_jobs import JOB_TABLE, filled_job_table
 from tests.support.factories import now_plus
 from tests.support.query_plans import plan_nodes
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra, pytest.mark.only_on("postgres", "sqlite")]
+pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.only_on("postgres", "sqlite")]
 
 ROWS = 1_000_000
 

@@ -20,7 +20,10 @@ from tests.monitoring.why.support import register_live_worker
 from tests.store.limits.handlers import export
 from tests.store.limits.support import enqueue_for_tenants, start_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+]
 
 VIEWS = [
     f"view_{model}"

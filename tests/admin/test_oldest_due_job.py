@@ -14,7 +14,7 @@ from tests.store.limits.handlers import export
 from tests.store.limits.support import enqueue_for_tenants, start_jobs
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.repeat_on("postgres")]
 
 
 def overview_after(clock, client, minutes=2):

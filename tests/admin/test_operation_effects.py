@@ -17,7 +17,7 @@ from tests.features.steps.parts.support import run_only_the_workflow, start_wait
 from tests.features.steps.support import DAY, plain_workflow  # noqa: F401
 from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, start_job, sweep
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.repeat_on("postgres")]
 
 JOBS = admin_url("job", "changelist")
 KEYED = {"queue_name": "mail", "unique_for": "unfinished"}

@@ -17,8 +17,6 @@ from django_backwave.models import Job, Key
 from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 
 @job(max_attempts=1)
 def import_prices(day, *, strict=False):
@@ -114,7 +112,7 @@ def test_the_menu_begins_with_the_overview_and_has_only_the_features_in_use(supe
     assert "By key" in filters()
 
 
-@pytest.mark.extra_on("mysql")
+@pytest.mark.repeat_on("postgres")
 def test_menu_lists_optional_features_if_their_tables_cannot_be_read(superuser, monkeypatch):
     def locked(*_):
         raise OperationalError("database is locked")

@@ -37,7 +37,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture

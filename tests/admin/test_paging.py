@@ -17,7 +17,7 @@ from django_backwave.models import Job
 from tests.admin.conftest import admin_url, page_messages, uncapped_counts
 from tests.support.factories import NOW, claimed_job, now_plus, ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 JOBS = "/admin/django_backwave/job/"
 
@@ -112,7 +112,7 @@ NARROW = {"?state=ready&name=receipt", "?state=cancelled&queue=mail", "?name=job
     ("query", "window"),
     [
         pytest.param(
-            query, window, marks=() if window == (8 if query in NARROW else 50_000) else pytest.mark.extra
+            query, window, marks=() if window == (8 if query in NARROW else 50_000) else pytest.mark.slow
         )
         for query in QUERIES
         for window in (50_000, 8, 5)
@@ -153,7 +153,8 @@ class UrgentListFilter(SimpleListFilter):
     [
         "&queue=mail",
         "&state=ready&name=send",
-        *(pytest.param(each, marks=pytest.mark.extra) for each in ("", "&state=ready")),
+        "",
+        "&state=ready",
     ],
 )
 def test_pagination_works_with_a_custom_list_filter(superuser, jobs_of_each_kind, monkeypatch, query):

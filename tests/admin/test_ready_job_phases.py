@@ -15,12 +15,7 @@ from tests.admin.conftest import admin_url
 from tests.admin.forms import confirm_all
 from tests.support.factories import claimed_job, job_row, make_report, now_plus, ready_job, settle_reports
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 JOBS = admin_url("job", "changelist")
 FAILED = Failed(ErrorInfo(class_path="shop.OutOfStock", message="", traceback=""))

@@ -16,7 +16,7 @@ from tests.admin.forms import submit_enqueue_form
 from tests.store.latches.handlers import doomed, joined, step
 from tests.store.latches.support import enqueue_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 WAYS = {
     "requeue": lambda client, job_id: operations.requeue([job_id]),

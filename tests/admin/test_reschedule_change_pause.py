@@ -28,7 +28,7 @@ from tests.support.factories import claimed_job, job_row, now_plus, ready_job, s
 
 import_module("tests.api.handlers")  # it makes the queue "mail" known
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 FORMS = {
     "reschedule": {"due_at": "2130-01-01T10:30"},

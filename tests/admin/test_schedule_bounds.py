@@ -12,12 +12,7 @@ from tests.admin.forms import initial_form_data, preview_and_save, previewed_for
 from tests.features.schedules.handlers import tick
 from tests.features.schedules.support import DAY
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 FORM = {"name": "box", "job": "tick", "when": "every 14 days", "tz": "Europe/Berlin", "catch_up": "1"}
 

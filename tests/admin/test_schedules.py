@@ -24,12 +24,7 @@ from tests.features.schedules.support import (
     start_scheduler,
 )
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 FORM = {"name": "report", "job": "tick", "when": "0 7 * * mon", "tz": "europe/berlin", "catch_up": "1"}
 SAVE = {"_save": "0 7 * * mon Europe/Berlin"}

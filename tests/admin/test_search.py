@@ -11,7 +11,7 @@ from tests.admin.conftest import admin_url, page_messages
 from tests.admin.form_handlers import keyed, spread
 from tests.app.models import Entry, Voucher
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def search_job_list(client, text, **query):

@@ -39,11 +39,7 @@ from tests.integration.shards.jobs import save_entry
 from tests.support.factories import NOW, claimed_job, job_row, make_report, ready_job, settle_reports
 from tests.support.processes import WAIT_TIMEOUT
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db(databases=["default", "other"]),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 MAIN, OTHER = "/admin/django_backwave/", "/admin-jobs/other/django_backwave/"
 

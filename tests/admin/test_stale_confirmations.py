@@ -13,7 +13,7 @@ from tests.admin.forms import form_data, form_on_page
 from tests.features.steps.support import DAY
 from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_states, sweep
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.repeat_on("postgres")]
 
 JOBS = admin_url("job", "changelist")
 KEYED = {"queue_name": "mail", "key": "invoice:7", "unique_for": "unfinished"}

@@ -15,7 +15,7 @@ from tests.store.limits.handlers import export, push
 from tests.store.limits.support import enqueue_for_tenants, start_jobs
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.repeat_on("postgres")]
 
 EDIT = admin_url("schedule", "edit", quote("stored:report"))
 

@@ -12,7 +12,7 @@ from django_backwave.models import Job
 from tests.admin.conftest import admin_url, page_messages, staff_client
 from tests.support.factories import NOW, claimed_job, make_report, ready_job, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 SECRETS = ("s3cret-header", "s3cret-label", "s3cret-key=s3cret-value", "s3cret-message")
 

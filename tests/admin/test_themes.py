@@ -16,7 +16,7 @@ from django_backwave.admin import JobAdmin
 from tests.admin.conftest import admin_url
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 #: As django-unfold has it: the row of buttons to save stands outside of the content.
 UNFOLD = """

@@ -16,7 +16,7 @@ from tests.monitoring.why.support import register_live_worker
 from tests.store.limits.handlers import push
 from tests.store.limits.support import enqueue_for_tenants, start_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.repeat_on("postgres")]
 
 
 def test_why_of_an_unserved_queue_opens_the_stuck_job_which_counts_as_due(superuser, clock):

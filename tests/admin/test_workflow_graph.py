@@ -15,12 +15,7 @@ from tests.admin.conftest import admin_url
 from tests.monitoring.support import visible_text
 from tests.store.latches.support import enqueue_job, enqueue_jobs
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 @pytest.fixture(autouse=True)

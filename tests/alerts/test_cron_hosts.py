@@ -20,11 +20,7 @@ from tests.monitoring.support import add_to_tally, clear_caches
 from tests.monitoring.why.support import register_live_worker
 from tests.support.factories import WORKER
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @job

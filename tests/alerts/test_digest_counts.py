@@ -17,11 +17,7 @@ from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, sweep
 from tests.support.factories import claimed_job
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def chain(parent, length):

@@ -13,7 +13,7 @@ from tests.app.models import Account
 from tests.features.steps.loops.support import create_accounts
 from tests.monitoring.support import add_to_tally
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 failed_pks = set()
 

@@ -19,11 +19,7 @@ from tests.docs.code_blocks import DOCS
 from tests.features.schedules.support import declare_task_schedule
 from tests.monitoring.support import OVERVIEW_URL
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.extra_on("postgres", "mysql"),
-    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True, databases=["default", "other"])]
 
 
 @pytest.fixture
@@ -37,7 +33,7 @@ def enqueue_jobs(task, count):
 
 
 # The reminder comes back on the fourth day. The later days repeat the second.
-@pytest.mark.parametrize("days", [4, pytest.param(7, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("days", [4, 7])
 def test_a_healthy_week_sends_nothing(shop, admin_client, days):
     def look(real=shop.look):
         real()

@@ -20,11 +20,7 @@ from tests.support import processes
 from tests.support.processes import read_journal, wait_until
 from tests.worker import handlers
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("sqlite", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres")]
 
 
 def run_draining_worker(mail_file, **more):

@@ -7,13 +7,13 @@ import pytest
 from tests.admin.conftest import superuser  # noqa: F401
 from tests.amqp.rabbitmq_server import PROGRAM, RabbitMQServer
 from tests.amqp.support import broker_errors, payments, with_and_without_batch  # noqa: F401
-from tests.support.report import NEEDS_RABBITMQ
+from tests.support.optional_programs import require_program
 
 
 @pytest.fixture(scope="session")
 def rabbitmq_node(tmp_path_factory):
     if PROGRAM is None:
-        pytest.skip(NEEDS_RABBITMQ)
+        require_program("rabbitmq-server")
     node = RabbitMQServer(tmp_path_factory.mktemp("rabbit"))
     try:
         node.start()

@@ -29,7 +29,7 @@ SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.amqp.settings"}
 #: For tests with the broker. They share one node, which some of them stop.
 WITH_BROKER = [
     pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
+    pytest.mark.slow,
     pytest.mark.xdist_group("rabbitmq"),
 ]
 

@@ -22,7 +22,7 @@ from tests.monitoring.why.support import register_live_worker
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.support.tcp_proxy import Proxy
 
-pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
+pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres")]
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.project import touch_until_reloaded
 
-pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
+pytestmark = [*WITH_BROKER, pytest.mark.repeat_on("postgres")]
 
 QUORUM = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
 
@@ -371,7 +371,7 @@ def test_consumer_sets_tcp_keepalives_on_its_database_connection(rabbit, options
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(
     "options",
-    [{}, pytest.param({"options": "-c lock_timeout=100"}, marks=pytest.mark.extra)],
+    [{}, {"options": "-c lock_timeout=100"}],
     ids=["waits", "retries"],
 )
 def test_consumer_blocked_by_another_logs_one_warning_and_both_finish(rabbit, tmp_path, options):

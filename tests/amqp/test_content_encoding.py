@@ -22,9 +22,6 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.amqp.support import Delivery, send_pending_messages
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
-
 TEXT, JSON = "PAID é", '{"a":"é"}'
 TYPE = "text/plain"
 

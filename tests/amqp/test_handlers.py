@@ -29,11 +29,7 @@ from tests.app.models import Entry
 from tests.support.factories import NOW
 from tests.worker.leaking_handlers import fail_in_a_loop, leave_a_loop
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 async def create_entry(message):

@@ -16,11 +16,7 @@ from tests.store.isolation_levels import connected_at
 from tests.support.factories import second_connection
 from tests.worker.tenant_hook import HOOK, tenant
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.only_on("postgres", "mysql"),
-    pytest.mark.django_db(transaction=True),
-]
+pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

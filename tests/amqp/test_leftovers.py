@@ -15,7 +15,7 @@ from tests.support.processes import is_alive, read_journal, wait_until
 from tests.worker.connection_limit import connection_limited_user
 from tests.worker.leftovers.support import killing_afterwards, wait_for_touches
 
-pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
+pytestmark = [*WITH_BROKER, pytest.mark.repeat_on("postgres")]
 
 QUEUE = "leftovers"
 

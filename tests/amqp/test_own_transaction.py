@@ -20,7 +20,7 @@ from tests.support.optional_programs import require_module
 from tests.support.processes import Process
 from tests.worker.tenant_hook import HOOK
 
-pytestmark = [pytest.mark.rest, pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
 
 #: A role that every server has, and that may neither read nor delete the records of messages.
 TENANT_ROLE = "pg_monitor"
@@ -424,7 +424,7 @@ print("tenants", list(tenants), "transactions", len(set(transactions)), file=sys
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "setup"),
     [

@@ -22,7 +22,7 @@ from django_backwave.models import Job, Outgoing
 from tests.amqp.support import send_and_get_bodies, send_pending_messages
 from tests.support.databases import child_environment
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def test_publish_sends_the_given_body_and_properties(settings):

@@ -32,7 +32,7 @@ from django_backwave.testing import receive, run_jobs
 from tests.amqp.support import Delivery, make_delivery, recorded_payments
 from tests.app.models import Entry
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = pytest.mark.repeat_on("postgres")
 
 
 committing = pytest.mark.django_db(transaction=True)

@@ -30,7 +30,7 @@ from tests.support.factories import ready_job
 from tests.support.processes import wait_until
 from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state
 
-pytestmark = [*WITH_BROKER, pytest.mark.extra_on("sqlite", "mysql")]
+pytestmark = [*WITH_BROKER, pytest.mark.repeat_on("postgres")]
 
 
 def received_bodies(rabbit, queue="orders"):
@@ -51,7 +51,7 @@ def kill_worker_at_failpoint(point, times, *arguments):
 
 
 @pytest.mark.only_on("postgres")
-@pytest.mark.extra
+@pytest.mark.slow
 def test_killed_workers_send_every_committed_message_and_no_other(rabbit):
     rabbit.declare("orders")
     committed, kills = {}, 10 if FULL_SIZE else 2
@@ -122,7 +122,7 @@ def test_an_unbound_key_and_a_missing_exchange_are_reported_and_no_others(rabbit
 
 
 @pytest.mark.only_on("postgres")
-@pytest.mark.extra
+@pytest.mark.slow
 def test_broker_outage_blocks_neither_publish_nor_other_jobs(rabbit, tmp_path):
     rabbit.declare("orders", **{"x-queue-type": "quorum"})
     ids = []

@@ -23,8 +23,6 @@ from tests.amqp.support import send_and_get_bodies
 from tests.monitoring.support import BEARER, OVERVIEW_URL, TOKEN, clear_caches, scrape_metrics, visible_text
 from tests.monitoring.why.support import register_live_worker
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 
 def check_ids(messages):
     return [each.id.removeprefix("django_backwave.") for each in messages]

@@ -12,7 +12,7 @@ from django_backwave.amqp import publish, publish_many, publishing
 from django_backwave.models import Attempt, Job
 from tests.amqp.support import FULL_SIZE, WITH_BROKER, run_command
 
-pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres"), pytest.mark.extra]
+pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres"), pytest.mark.slow]
 
 ROUNDS = 5 if FULL_SIZE else 1
 BODY = {"order": 123_456, "item": "lamp", "quantity": 2, "email": "ada@example.com"}

@@ -12,7 +12,7 @@ from django_backwave.amqp.rabbit.intake import QueueReader
 from tests.amqp.support import WITH_BROKER, payment_message
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 
-pytestmark = [*WITH_BROKER, pytest.mark.not_on("sqlite", "mysql")]
+pytestmark = [*WITH_BROKER, pytest.mark.only_on("postgres")]
 
 QUORUM = {"x-queue-type": "quorum"}
 SINGLE_ACTIVE = {"x-single-active-consumer": True}

@@ -17,8 +17,6 @@ from django_backwave.client import registry
 from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import BackWaveTask
 
-pytestmark = pytest.mark.rest
-
 
 @pytest.fixture
 def make_module(monkeypatch, tmp_path):

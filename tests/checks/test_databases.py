@@ -20,7 +20,7 @@ from django_backwave.compat import TASKS_PACKAGE
 from django_backwave.models import Job
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = pytest.mark.repeat_on("postgres")
 
 
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"

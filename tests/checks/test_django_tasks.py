@@ -15,8 +15,6 @@ from django_backwave.checks import check_handlers
 from django_backwave.client import registry
 from django_backwave.compat import TASKS_PACKAGE, task_finished, task_started
 
-pytestmark = pytest.mark.rest
-
 TASK_SOURCE = f"from {TASKS_PACKAGE} import task\n\n@task\ndef pay(): ...\n"
 
 

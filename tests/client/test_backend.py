@@ -38,7 +38,7 @@ from django_backwave.exceptions import ForeignTransaction, InvalidArguments, Inv
 from django_backwave.models import Job
 from tests.api import handlers
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres")]
 OURS_PATH = "django_backwave.BackWaveBackend"
 IMMEDIATE = {"BACKEND": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"}
 

@@ -11,7 +11,7 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Attempt
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def linear(exception, task_result):

@@ -13,7 +13,7 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 TENANT_KEYWORD = "tenant"
 
 

@@ -12,7 +12,7 @@ from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, virtual_clock
 from tests.features.schedules.support import declare_task_schedule
 
-pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.rest]
+pytestmark = [pytest.mark.django_db(databases="__all__"), pytest.mark.repeat_on("postgres", "mysql")]
 
 START, MINUTES = datetime(2026, 3, 1, tzinfo=UTC), timedelta(minutes=5)
 
@@ -45,7 +45,6 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("handler", [remind, remind_under_a_limit], ids=["plain", "limit"])
-@pytest.mark.extra_on("mysql")
 def test_timedelta_run_after_counts_from_enqueue_and_not_from_using(clock, handler, way):
     later = handler.using(run_after=MINUTES)
     clock.advance(hours=1)

@@ -19,11 +19,7 @@ from django_backwave.store.maintenance import key_retention, retention
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry, GiftVoucher, Voucher
 
-pytestmark = [
-    pytest.mark.django_db(databases="__all__"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(databases="__all__")
 
 
 @job(key="sync:{shop_id}")

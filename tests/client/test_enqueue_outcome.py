@@ -45,7 +45,7 @@ from tests.store.races import needs_row_locks
 from tests.support.databases import parse_url
 from tests.support.postgres_server import CONFIGURATION, PostgresServer
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres")]
 
 
 def pickled_copy(value):

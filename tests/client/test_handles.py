@@ -18,7 +18,7 @@ from django_backwave.models import Job
 from tests.api import handlers
 from tests.support.factories import WORKER, claim, make_report, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @job(name="tests-handles-bill", queue_name="mail", schema="bill/1")

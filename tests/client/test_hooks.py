@@ -14,9 +14,6 @@ from django_backwave.models import Job
 from tests.api.handlers import echo, send_receipt
 from tests.client import hooks as ours
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
-
 HOOKS = "tests.client.hooks"
 
 

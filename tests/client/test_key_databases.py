@@ -11,11 +11,7 @@ from django_backwave.models import Event, Job, Key
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 
-pytestmark = [
-    pytest.mark.django_db(databases="__all__"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(databases="__all__")
 
 
 @job(key="bill:{order}", takes_context=True, steps=["paid"])

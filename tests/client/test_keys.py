@@ -34,7 +34,7 @@ from tests.api import handlers
 from tests.client import keyed_handlers
 from tests.support.factories import WORKER, claim, make_report, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 without_database = pytest.mark.django_db(databases=[])
 
 send_receipt = handlers.send_receipt

@@ -18,11 +18,7 @@ from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.features.schedules.support import start_scheduler
 
-pytestmark = [
-    pytest.mark.django_db(databases="__all__"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(databases="__all__")
 
 tenant = ContextVar("tenant", default=None)
 

@@ -17,11 +17,7 @@ from tests.app.models import Entry
 from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
 
-pytestmark = [
-    pytest.mark.only_on("postgres"),
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.rest,
-]
+pytestmark = [pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
 
 CUT = "cut"
 INSERT = b'INSERT INTO "django_backwave_job"'

@@ -12,7 +12,7 @@ from django_backwave.testing import run_jobs
 from tests.api.handlers import echo
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize("queue", [" mail", "mail\n", "ma\nil", "mail,default"])

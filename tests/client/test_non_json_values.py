@@ -20,7 +20,7 @@ from django_backwave.models import Job, Mark
 from django_backwave.testing import run_jobs
 from tests.client import returning_handlers
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 CONVERTED = {
     "datetime": (datetime(2026, 3, 1, 12, 30, 5, 123456, UTC), "2026-03-01T12:30:05.123Z"),

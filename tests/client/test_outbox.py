@@ -29,11 +29,7 @@ from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueu
 from tests.amqp.support import Crash, echo, end_leases, run_command, wait_until_done, worker
 from tests.support.factories import second_connection
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True, databases="__all__"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
 
 via = echo.using(outbox="default")
 
@@ -211,7 +207,7 @@ def test_invalid_outbox_usage_raises_and_enqueues_nothing(call, error, words):
     assert not Job.objects.using("default").exists()
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_killed_workers_deliver_each_committed_job_once():
     committed = set()
     for number in range(60):

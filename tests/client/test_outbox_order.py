@@ -25,11 +25,7 @@ from django_backwave.testing import run_jobs
 from tests.amqp.support import echo, run_command, wait_until_done, worker
 from tests.support.factories import NOW
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True, databases="__all__"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
 
 via = echo.using(outbox="default")
 LAST_WINS = {"key": "price", "on_conflict": "replace", "unique_for": "pending"}
@@ -197,7 +193,7 @@ def test_replacing_a_started_job_dead_letters_the_delivery_unless_unique_for_pen
     assert outbox_rows(later).get().job_state is state
 
 
-@pytest.mark.extra_on("mysql")  # SQLite has only one writer at a time
+@pytest.mark.repeat_on("postgres")
 def test_of_overlapping_transactions_the_last_to_commit_wins():
     commits, done = [], threading.Event()
 
@@ -228,8 +224,8 @@ def test_serialized_intent_omits_ordering_fields():
     assert pickle.loads(pickle.dumps(intent)) == intent  # noqa: S301
 
 
-@pytest.mark.process
-@pytest.mark.extra_on("mysql")  # SQLite has only one writer at a time
+@pytest.mark.repeat_on("postgres")
+@pytest.mark.slow
 def test_concurrent_workers_deliver_the_last_replacement_of_each_key():
     with worker(*WORKER, **JOBS), worker(*WORKER, **JOBS):
         operations.pause(queue="outbox", using="default")
@@ -257,7 +253,7 @@ def emulate_0_2_0_outbox():
     return mock.patch.object(outbox.outbox, "outstanding_deliveries", return_value={})
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_one_drain_delivers_a_chain():
     with transaction.atomic():
         enqueue_chain(40)

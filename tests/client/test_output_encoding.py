@@ -12,8 +12,6 @@ from django_backwave.client.arguments import payload
 from django_backwave.core.text.jsontext import decode_json, encode_json, escape_surrogates
 from django_backwave.exceptions import InvalidEvent, InvalidOutput
 
-pytestmark = pytest.mark.rest
-
 ANY_TEXT = st.text(st.characters() | st.sampled_from("\0\udcff\\"))
 SCALARS = st.one_of(
     st.none(),

@@ -10,12 +10,7 @@ from django.utils.functional import SimpleLazyObject
 from django_backwave import job
 from django_backwave.testing import run_jobs
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.rest,
-    pytest.mark.filterwarnings("error"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.filterwarnings("error")]
 
 next_calls = []
 

@@ -19,9 +19,6 @@ from django_backwave.core.text.jsontext import decode_json
 from django_backwave.exceptions import InvalidArguments, InvalidJob, InvalidOutput
 from tests.client.arguments.support import encode_arguments
 
-pytestmark = pytest.mark.rest
-
-
 WHERE = "shop.jobs.pay"
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"))

@@ -25,7 +25,7 @@ from django_backwave.testing.clock import virtual_clock
 from tests.api import handlers
 from tests.support.factories import WORKER, claim, make_report, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres")]
 AT = datetime(2030, 1, 1, 12, 30, 0, 5, tzinfo=UTC)
 
 EVERYTHING = {

@@ -31,7 +31,7 @@ from django_backwave.testing import run_jobs
 from tests.app.models import Entry
 from tests.features.steps.support import plain_workflow  # noqa: F401
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 WHOLE = [Decimal(5), Fraction(5)]
 FRACTIONAL = [Decimal("2.5"), Fraction(5, 2)]

@@ -14,7 +14,7 @@ from django_backwave.store.enqueue import enqueue
 from tests.api.handlers import echo
 from tests.support.processes import WAIT_TIMEOUT
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres")]
 
 WAYS = {
     "plain": lambda: echo.enqueue(1),

@@ -11,7 +11,7 @@ from django_backwave import PreparedEnqueue, enqueue_many, job
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.django_db]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 @job(key="remind", on_conflict="replace", unique_for="pending")

@@ -10,7 +10,7 @@ from django_backwave.store.latches.sweep import LatchSweeper
 from django_backwave.testing import run_jobs
 from tests.support.factories import NOW
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 pushed, meanwhile = [], []
 

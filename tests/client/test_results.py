@@ -25,7 +25,7 @@ from django_backwave.store.settle.settle import settle
 from tests.api import handlers
 from tests.support.factories import claim, ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 BOOM = Failed(ErrorInfo(class_path="builtins.ValueError", message="boom", traceback="Tr: boom\n"))
 
 

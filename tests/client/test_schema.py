@@ -23,9 +23,6 @@ from django_backwave.testing import run_jobs
 from tests.api import handlers
 from tests.support.factories import WORKER, claim, make_report, settle_reports
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
-
 HERE = "tests.client.test_schema.receipt"
 
 

@@ -10,7 +10,7 @@ from django_backwave.store.database.clock import read
 from tests.api import handlers
 from tests.support.factories import claim
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def claim_after_backlog(clock, *, workers_lease, own_lease=None, has_worker_row=True):

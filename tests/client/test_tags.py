@@ -13,7 +13,7 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Tag
 from tests.api.handlers import echo, plain, send_receipt
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 GIVEN = ["vip", ("customer", "7"), ("customer", "12"), "vip"]
 READ = ("vip", ("customer", "12"), ("customer", "7"))

@@ -16,7 +16,7 @@ from django_backwave.compat import Task
 from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.testing import enqueued_jobs, run_jobs
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @job

@@ -6,11 +6,11 @@ from django_backwave import GiveUp, JobState, Retry, job
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 
+# Keep the errors' lone surrogates out of the log that pytest captures and reports.
 pytestmark = [
     pytest.mark.django_db,
-    pytest.mark.rest,
-    # Keep the errors' lone surrogates out of the log that pytest captures and reports.
     pytest.mark.usefixtures("without_logging"),
+    pytest.mark.repeat_on("postgres", "mysql"),
 ]
 
 TEXTS = {

@@ -14,9 +14,6 @@ from django_backwave.exceptions import BackWaveError, InvalidJob, TimedOut
 from django_backwave.models import Job
 from tests.api import handlers
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
-
 AT = datetime(2030, 1, 1, 12, tzinfo=UTC)
 ECHO = "tests.api.handlers.echo"
 

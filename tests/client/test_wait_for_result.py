@@ -39,7 +39,7 @@ from tests.app.jobs import add
 from tests.support.factories import FAILED, WORKER, claim, make_report, second_connection, settle_reports
 from tests.support.processes import WAIT_TIMEOUT
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres")]
 
 
 class FakeWaitEnvironment:

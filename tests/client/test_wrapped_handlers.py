@@ -13,8 +13,6 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.testing import run_jobs
 from tests.client.wrapped_handlers import Mailer, charge, pack, refund
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 
 @pytest.mark.django_db
 def test_decorator_can_inject_handler_arguments():

@@ -14,7 +14,7 @@ HERE = Path(__file__).parent
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Hold the tests of this folder to these rules, and hand their numbers to the report."""
+    """Hold the tests of this folder to these rules, and hand their numbers to `GuaranteeCounts`."""
     for item in items:
         if HERE in item.path.parents:
             item.user_properties.append(("guarantee", guarantee_of(item)))

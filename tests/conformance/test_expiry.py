@@ -91,7 +91,7 @@ def test_requeued_expired_job_can_be_claimed():
     assert [each.job_id for each in claim_jobs(now_plus(20))] == [job.pk]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_worker_cancels_an_expired_job_without_calling_its_handler(tmp_path):
     late = enqueue("write_to_journal", tmp_path / "journal", "late", expires=NOW)
 

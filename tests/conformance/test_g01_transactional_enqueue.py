@@ -123,7 +123,7 @@ def test_allow_separate_transaction_keeps_the_job_if_the_other_database_rolls_ba
     assert count_jobs() == 1, "and has given up this guarantee"
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_worker_runs_what_was_committed_and_nothing_else():
     with transaction.atomic():
         committed = add.enqueue(1, b=2)

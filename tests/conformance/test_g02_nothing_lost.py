@@ -124,7 +124,7 @@ def test_every_job_reaches_a_terminal_state_despite_random_worker_deaths(seed):
     assert {JobState(state) for state in Job.objects.values_list("state", flat=True)} <= TERMINAL
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_killed_workers_job_is_done_by_another(tmp_path):
     with worker(*SHORT_LEASE) as killed:
         held = BlockingJob(tmp_path / "job", "wait_in_first_attempt")
@@ -138,7 +138,7 @@ def test_a_killed_workers_job_is_done_by_another(tmp_path):
     assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_take_over_runs_a_killed_workers_job_without_waiting_for_its_lease(tmp_path):
     running = BlockingJob(tmp_path / "job")
     with worker("--lease", "3600") as killed:

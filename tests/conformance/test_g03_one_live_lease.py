@@ -102,7 +102,7 @@ def test_claim_skips_a_locked_job_and_takes_the_next():
     assert taken.job_id == second.pk
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_two_workers_run_every_job_once(tmp_path):
     file = tmp_path / "journal"
     with worker("--poll", "0.05") as one, worker("--poll", "0.05") as two:

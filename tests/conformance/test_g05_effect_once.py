@@ -145,7 +145,7 @@ def test_each_attempt_number_has_at_most_one_row():
         Attempt.objects.create(job_id=job.job_id, number=1, worker=WORKER, finished_at=NOW, outcome="failed")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_worker_killed_in_its_handler_records_no_outcome(tmp_path):
     job = enqueue("kill_own_process", tmp_path / "journal", max_attempts=1)
     assert run_worker().code == -signal.SIGKILL

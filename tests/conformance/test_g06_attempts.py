@@ -124,7 +124,7 @@ def test_abandoned_attempt_after_a_cancel_is_recorded_and_cancels_the_job():
     )
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_job_that_kills_its_workers_ends_among_the_dead_letters(tmp_path):
     """Any worker sweeps any job, whatever queue it serves itself."""
     file = tmp_path / "journal"

@@ -114,7 +114,7 @@ def test_lease_taken_over_during_the_row_lock_wait_raises_lease_gone():
     assert Entry.objects.count() == 0
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["atomic.write_and_wait", "atomic.write_in_block"])
 def test_writes_of_a_worker_killed_in_an_atomic_job_are_rolled_back(tmp_path, name):
     """With `@job(atomic=True)`, and with `context.atomic()` inside a handler."""
@@ -132,7 +132,7 @@ def test_writes_of_a_worker_killed_in_an_atomic_job_are_rolled_back(tmp_path, na
     assert support.attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_atomic_job_of_a_frozen_worker_commits_its_writes_once(tmp_path):
     """Where rows are locked singly another worker takes over; SQLite's one lock keeps it for the first."""
     with worker_frozen_in_transaction(tmp_path / "job") as (frozen, held):
@@ -147,7 +147,7 @@ def test_atomic_job_of_a_frozen_worker_commits_its_writes_once(tmp_path):
     assert len(succeeded) == 1
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_ten_atomic_jobs_write_exactly_ten_times(tmp_path):
     folders = [tmp_path / str(number) for number in range(10)]
     for folder in folders:

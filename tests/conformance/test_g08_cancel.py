@@ -186,7 +186,7 @@ def test_a_cancel_belongs_to_the_callers_transaction():
         assert Job.objects.using(other).get().state == JobState.READY
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_cancel_stops_a_running_handler_and_a_queued_job_never_starts(tmp_path):
     """The second one may be claimed already, ahead of the one slot: then it is cancelled without running."""
     with worker("--poll", "0.1", "--concurrency", "1"):
@@ -201,7 +201,7 @@ def test_cancel_stops_a_running_handler_and_a_queued_job_never_starts(tmp_path):
     assert reload_job(held.job).attempt == 1
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_cancel_kills_the_runner_of_an_unresponsive_handler(tmp_path):
     with runners.worker(tmp_path, BACKWAVE_TEST_BEAT_EVERY="0.1"):
         job = runners.enqueue("trigger_fault", "stuck", "hold_the_gil", max_attempts=3)

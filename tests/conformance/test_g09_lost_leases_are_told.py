@@ -54,7 +54,7 @@ def test_one_lost_lease_does_not_affect_other_renewals():
     assert learnt == {lost.key: Renewal.LAPSED, kept.key: Renewal.RENEWED}
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_handler_sees_its_lost_lease_and_its_result_is_not_recorded(tmp_path):
     with worker("--poll", "0.1") as process:
         held = start_blocking_job(tmp_path / "job", "wait_for_lost_lease")
@@ -67,7 +67,7 @@ def test_handler_sees_its_lost_lease_and_its_result_is_not_recorded(tmp_path):
     assert (reload_job(held.job).worker, reload_job(held.job).output) == (OTHER_WORKER, None)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_raise_if_stopped_stops_a_handler_that_lost_its_lease(tmp_path):
     """`raise_if_stopped()` raises, so that it ends although nobody says `go`."""
     with worker("--poll", "0.1") as process:
@@ -78,7 +78,7 @@ def test_raise_if_stopped_stops_a_handler_that_lost_its_lease(tmp_path):
     assert held.journal == ["started 1"]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_async_handler_is_cancelled_when_its_lease_is_lost(tmp_path):
     with support.worker("--poll", "0.1", BACKWAVE_TEST_MODULES="tests.worker.async_handlers"):
         held = BlockingAsyncJob(tmp_path / "job")
@@ -99,7 +99,7 @@ class BlockingAsyncJob(BlockingJob):
         self.job = support.ready_job(now=None, name=name, payload=support._payload([folder]))
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_next_attempt_succeeds_after_a_lost_lease(tmp_path):
     with worker("--poll", "0.1"):
         held = start_blocking_job(tmp_path / "job", "wait_for_lost_lease")

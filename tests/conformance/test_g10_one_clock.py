@@ -141,7 +141,7 @@ def block_lease_renewal(job):
             yield
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_unrenewable_lease_stops_the_handler_and_its_late_report_is_stale(tmp_path):
     """Its handler is stopped by the monotonic clock; only the fence refuses."""
     with worker(*SHORT_LEASE) as process:
@@ -158,7 +158,7 @@ def test_unrenewable_lease_stops_the_handler_and_its_late_report_is_stale(tmp_pa
     assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_heartbeats_let_a_job_run_much_longer_than_its_lease(tmp_path):
     with worker(*SHORT_LEASE) as process:
         held = start_blocking_job(tmp_path / "job")

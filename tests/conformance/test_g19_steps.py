@@ -79,7 +79,7 @@ def test_a_finished_step_keeps_its_result():
     assert steps.load(job.key, using="default") == [DONE]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path):
     worker_support.crash_at_each_checkpoint(tmp_path, "ledger_in_thread")
 
@@ -206,7 +206,7 @@ def test_a_job_continues_only_when_its_last_part_has_succeeded(plain_workflow): 
     assert (plain_workflow.end, Job.objects.count()) == (("succeeded", ["succeeded"] * 2), 3)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_three_crashes_enqueue_the_parts_once(tmp_path):
     stops = ["in-atomic", "after-commit", "between"]
 

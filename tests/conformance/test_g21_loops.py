@@ -146,7 +146,7 @@ def test_a_loop_never_meets_the_rows_that_it_creates(plain_workflow):  # noqa: F
     assert visited == originals
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_killed_atomic_loop_writes_each_row_once(tmp_path):
     create_accounts(12)
     job = enqueue_loop("in_thread", tmp_path, stops=[7], atomic=True)
@@ -156,7 +156,7 @@ def test_a_killed_atomic_loop_writes_each_row_once(tmp_path):
     assert (finish_loop(job), balances()) == (12, [1] * 12)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.needs("row_locks")
 def test_a_frozen_worker_cannot_commit_its_row_after_a_takeover(tmp_path):
     create_accounts(12)

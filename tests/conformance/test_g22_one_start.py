@@ -18,12 +18,7 @@ from tests.worker.support import (
     worker,
 )
 
-pytestmark = [
-    pytest.mark.guarantee("G22"),
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = [pytest.mark.guarantee("G22"), pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 STOPS_AT_ONCE = ("--poll", "0.1", "--shutdown-timeout", "0")
 
@@ -34,8 +29,8 @@ in_each_kind_of_worker = pytest.mark.parametrize(
     "flags",
     [
         pytest.param((), id="plain"),
-        pytest.param(("--processes", "1"), id="processes", marks=pytest.mark.rest),
-        pytest.param(("--with", "sleep 3600"), id="with", marks=pytest.mark.rest),
+        pytest.param(("--processes", "1"), id="processes"),
+        pytest.param(("--with", "sleep 3600"), id="with"),
     ],
 )
 

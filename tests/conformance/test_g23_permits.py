@@ -350,7 +350,7 @@ def balance():
 KINDS = ["job", "runner", "block", "step", "loop"]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 class TestWorkers:
     @pytest.fixture(autouse=True)
     def _account(self, transactional_db):
@@ -368,7 +368,7 @@ class TestWorkers:
         assert not Mark.objects.filter(name=PERMIT_NAME).exists()
 
     @pytest.mark.parametrize("point", failpoint.PERMIT_POINTS)
-    @pytest.mark.parametrize("kind", ["job", pytest.param("step", marks=pytest.mark.rest)])
+    @pytest.mark.parametrize("kind", ["job", "step"])
     def test_a_deposit_counts_once_wherever_its_worker_crashes(self, level, kind, point, tmp_path):
         deposit = enqueue(f"strict.deposit_in_{kind}")
         with worker(level, BACKWAVE_TEST_CRASH_AT=point, BACKWAVE_TEST_FOLDER=str(tmp_path)) as crashing:
@@ -392,7 +392,7 @@ class TestWorkers:
 
     @pytest.mark.parametrize(
         "name",
-        ["strict.deposit_slowly", pytest.param("strict.deposit_slowly_in_runner", marks=pytest.mark.rest)],
+        ["strict.deposit_slowly", "strict.deposit_slowly_in_runner"],
     )
     def test_heartbeats_and_progress_cause_no_conflict(self, level, name, tmp_path):
         deposit = enqueue(name, tmp_path)

@@ -141,7 +141,7 @@ def test_the_newest_attempts_are_kept():
     assert (len(numbers), numbers[-1]) == (KEPT_ATTEMPTS, KEPT_ATTEMPTS + 3)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_worker_retries_until_max_attempts_then_dead_letters():
     job = enqueue("fail", "no stock", max_attempts=2, backoff=Backoff(base=1, cap=1, jitter=0))
     with worker("--poll", "0.1"):

@@ -35,7 +35,7 @@ for name in sys.argv[1:]:
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("project", PROJECTS)
 def test_every_listed_name_can_be_fetched(project):
     assert "django_backwave.amqp" in LAZY_MODULES

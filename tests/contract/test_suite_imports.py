@@ -5,9 +5,7 @@ import re
 
 import pytest
 
-from tests.support.first_part import TESTS
-
-pytestmark = pytest.mark.rest
+from tests.support.database_repeats import TESTS
 
 
 def imports_of_test_modules(source):

@@ -14,7 +14,7 @@ from tests.support import processes
 from tests.support.factories import ready_job
 from tests.worker.support import end_lease, wait_for_state
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
 
 WITHOUT_HOOK = {
     "DJANGO_SETTINGS_MODULE": "tests.contrib.sentry_settings",
@@ -70,7 +70,6 @@ def test_each_kind_of_final_failure_creates_one_sentry_event():
     assert not frames_with_secret(found)
 
 
-@pytest.mark.slow
 def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
     enqueue_job("apart", "raises", 2)
     raised, died = enqueue_job("apart", "raises"), enqueue_job("apart", "dies")

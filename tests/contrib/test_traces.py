@@ -37,7 +37,7 @@ from tests.support.processes import wait_until
 from tests.worker.overrides import FREQUENT_TALLY_WRITES
 from tests.worker.support import enqueue, worker
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 #: A consumer ends any transaction that is open.
 commits = pytest.mark.django_db(transaction=True)
@@ -219,7 +219,6 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.sample
 def test_job_span_continues_or_links_to_the_request_trace(kind, case, start_tracing, clock):
     library, (make, wait, expected) = start_tracing(kind), CASES[case]
     with library.request():
@@ -463,7 +462,7 @@ def test_a_message_that_is_given_up_makes_one_event_in_all(error, start_tracing,
     assert [event["contexts"]["trace"]["trace_id"] for event in library.events] == [TRACE]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 @pytest.mark.django_db(transaction=True)
 def test_handlers_make_spans_and_the_worker_itself_makes_none():

@@ -2,13 +2,10 @@
 
 from collections import Counter
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_backwave.core.driver.dispatch import QueueRotation
-
-pytestmark = pytest.mark.rest
 
 
 def make_queue_rotation(*names):

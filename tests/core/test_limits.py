@@ -14,9 +14,6 @@ from django_backwave.core.protocol import Claim
 from django_backwave.core.text.retry_after import MAX_WAIT_SECONDS, read_retry_after
 from tests.core.driver_harness import EPOCH, DriverHarness, commands_of_kind, make_claimed
 
-pytestmark = pytest.mark.rest
-
-
 seeded = settings(derandomize=True, max_examples=200)
 
 

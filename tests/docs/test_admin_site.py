@@ -11,7 +11,7 @@ from django_backwave import admin, models
 from tests.admin.conftest import job_with_secrets, staff_client
 from tests.docs.code_blocks import DOCS, code_blocks
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 PAGE = DOCS / "admin.md"
 

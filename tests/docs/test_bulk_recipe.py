@@ -17,11 +17,7 @@ from tests.docs.support import after_statement, failing_once, installed_shop, ru
 
 PAGE = DOCS / "bulk-calls.md"
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class Endpoint:

@@ -12,7 +12,7 @@ from tests.integration.tenants import jobs
 from tests.integration.tenants.conftest import tenant_setting, two_tenants  # noqa: F401
 from tests.integration.tenants.support import as_tenant, call_as_everyone, create_tenant
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 @pytest.fixture

@@ -21,13 +21,7 @@ from tests.support.databases import child_environment
 from tests.support.factories import ready_job
 from tests.support.processes import Process, read_journal, run_command
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.slow,
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 SETTINGS = """
 from tests.alerts.settings import *

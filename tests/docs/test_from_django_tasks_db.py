@@ -3,7 +3,6 @@
 import json
 import signal
 from datetime import UTC, datetime
-from importlib.util import find_spec
 from textwrap import indent
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -18,10 +17,10 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import code_in_last_column, find_code_block
 from tests.docs.project import Project
+from tests.support.optional_programs import require_module
 from tests.worker.support import end_lease, wait_for_state
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
-same_on_all_databases = pytest.mark.extra_on("postgres", "mysql")
+pytestmark = pytest.mark.django_db(transaction=True)
 
 PAGE = "django-tasks-db.md"
 NEW_BACKEND = find_code_block("django-tasks.md", "# mysite/settings.py")
@@ -130,14 +129,15 @@ def replace_foreign_key(project, index_option):
     migration.write_text(f"from django.db import models\n{head}{indent(operations, '    ')}")
 
 
-@pytest.mark.skipif(not find_spec("django_tasks_db"), reason="install the extra [dev]")
-@pytest.mark.process
+@pytest.mark.repeat_on("postgres", "mysql")
+@pytest.mark.slow
 @pytest.mark.fresh_database  # because the project adds tables
 @pytest.mark.parametrize(
     ("relation", "index_option"),
-    [("ForeignKey", "db_index"), pytest.param("OneToOneField", "unique", marks=pytest.mark.extra)],
+    [("ForeignKey", "db_index"), ("OneToOneField", "unique")],
 )
 def test_the_steps_keep_links_and_results_and_move_the_waiting_tasks(tmp_path, relation, index_option):
+    require_module("django_tasks_db")
     project = create_old_project(tmp_path, relation)
     old_ids = linked_ids(read_runs(project))
     move_script = find_code_block(PAGE, "row.delete()")
@@ -177,10 +177,9 @@ def test_the_steps_keep_links_and_results_and_move_the_waiting_tasks(tmp_path, r
     assert project.manage("backwave_worker", "--drain", *ONE_BY_ONE).split() == ["first", "second"]
 
 
-@pytest.mark.skipif(not find_spec("django_tasks_db"), reason="install the extra [dev]")
-@same_on_all_databases
-@pytest.mark.process
+@pytest.mark.slow
 def test_the_script_stops_while_a_model_links_to_the_old_table(tmp_path):
+    require_module("django_tasks_db")
     field = 'results = models.ManyToManyField("django_tasks_database.DBTaskResult", related_name="+")'
     project = Project(tmp_path, OLD_SETTINGS, models=MODELS.format(field=field))
 
@@ -189,8 +188,7 @@ def test_the_script_stops_while_a_model_links_to_the_old_table(tmp_path):
     assert "First replace the link from shop.Run" in error
 
 
-@same_on_all_databases
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_time", [True, False])
 def test_a_shutdown_timeout_decides_what_becomes_of_tasks_with_one_attempt(tmp_path, is_in_time):
     project = Project(
@@ -233,7 +231,6 @@ def run_block(text, **names):
     exec(find_code_block(PAGE, text), {"transaction": transaction, **names})  # noqa: S102
 
 
-@same_on_all_databases
 def test_a_job_is_committed_only_together_with_its_saved_id(build_report):
     run = Mock(pk=2, save=Mock(side_effect=[OperationalError, None]))
 
@@ -244,7 +241,6 @@ def test_a_job_is_committed_only_together_with_its_saved_id(build_report):
     assert str(Job.objects.get().pk) == run.task_result_id
 
 
-@same_on_all_databases
 def test_documented_replacements_for_dbtaskresult_fields(build_report):
     table = code_in_last_column(PAGE, "Foreign keys to results")
     get_result, return_value, last_error = (cell[0] for cell in table.values())
@@ -266,7 +262,6 @@ def test_documented_replacements_for_dbtaskresult_fields(build_report):
         read(return_value, None)
 
 
-@same_on_all_databases
 def test_the_key_drops_a_duplicate_only_while_the_task_waits(build_report):
     for _ in range(2):
         run_block("using(key=", build_report=build_report, run=Mock(pk=2))
@@ -275,7 +270,6 @@ def test_the_key_drops_a_duplicate_only_while_the_task_waits(build_report):
         assert len(run_jobs()) == 1
 
 
-@same_on_all_databases
 def test_djangos_own_backend_refuses_a_key(settings):
     settings.TASKS = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"}}
 

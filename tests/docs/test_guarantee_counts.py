@@ -6,11 +6,25 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.conformance.capabilities import may_skip
 from tests.conformance.conftest import HERE as FOLDER
 from tests.conformance.conftest import guarantee_in_file_name, guarantee_of
-from tests.support import guarantee_counts
-from tests.support.guarantee_counts import GUARANTEE_NAMES, problems
-from tests.support.report import is_allowed_skip
+from tests.support.guarantee_counts import GUARANTEE_NAMES, GuaranteeCounts
+
+
+def phase_report(guarantee, outcome="passed", when="call", skip_reason=None):
+    """Return what pytest reports of one phase of a guarantee's test."""
+    details = skip_reason and ("test_it.py", 1, f"Skipped: {skip_reason}")
+    properties = [("guarantee", guarantee)]
+    return pytest.TestReport("test_it", ("", 1, ""), {}, outcome, details, when, user_properties=properties)
+
+
+def counts_after_passing(database, *, except_for=None):
+    """Return the counts of a run in which a test of each guarantee has passed."""
+    counts = GuaranteeCounts(database)
+    for name in set(GUARANTEE_NAMES) - {except_for}:
+        counts.pytest_runtest_logreport(phase_report(name))
+    return counts
 
 
 def test_each_guarantee_has_one_file_and_each_file_a_guarantee():
@@ -23,14 +37,17 @@ def test_each_guarantee_has_one_file_and_each_file_a_guarantee():
     "reason", ["only on postgres", "no time today", "needs patience", "needs row_locks, luck"]
 )
 def test_conformance_skip_not_due_to_a_missing_capability_is_reported(reason):
-    [problem] = problems([{"passed": dict.fromkeys(GUARANTEE_NAMES, 1), "reasons": {reason: 1}}], "sqlite")
+    counts = counts_after_passing("sqlite")
+    counts.pytest_runtest_logreport(phase_report("G4", "skipped", "setup", reason))
+
+    [problem] = counts.problems()
 
     assert problem.endswith(f"skipped for no capability that it lacks: {reason}")
 
 
 def test_capability_skip_is_allowed_only_on_databases_that_lack_it():
-    assert is_allowed_skip("needs row_locks", "sqlite")
-    assert not is_allowed_skip("needs row_locks", "mysql")
+    assert may_skip("needs row_locks", "sqlite")
+    assert not may_skip("needs row_locks", "mysql")
 
 
 @pytest.mark.parametrize(
@@ -53,35 +70,35 @@ def test_missing_or_wrong_guarantee_marker_fails_collection(marks, message):
         guarantee_of(item)
 
 
-def phase_report(when: str, outcome: str, guarantee: str) -> SimpleNamespace:
-    """Return what pytest reports of one phase of a test."""
-    return SimpleNamespace(when=when, passed=outcome == "passed", user_properties=[("guarantee", guarantee)])
-
-
 @pytest.mark.parametrize(
-    ("report", "skipped_for", "holds"),
+    ("report", "holds"),
     [
-        (phase_report("call", "passed", "G4"), None, True),
-        (phase_report("call", "failed", "G4"), None, False),
-        (phase_report("setup", "passed", "G4"), None, False),
-        (phase_report("setup", "skipped", "G4"), "needs row_locks", False),
+        (phase_report("G4"), True),
+        (phase_report("G4", "failed"), False),
+        (phase_report("G4", "passed", "setup"), False),
+        (phase_report("G4", "skipped", "setup", "needs row_locks"), False),
     ],
     ids=["passed", "failed", "only set up", "skipped"],
 )
-def test_a_guarantee_needs_a_test_that_passed(report, skipped_for, holds):
-    run = guarantee_counts.GuaranteeCounts()
-    for name in set(GUARANTEE_NAMES) - {"G4"}:
-        run.add(phase_report("call", "passed", name), None)
-    run.add(report, skipped_for)
+def test_a_guarantee_needs_a_test_that_passed(report, holds):
+    counts = counts_after_passing("sqlite", except_for="G4")
+    counts.pytest_runtest_logreport(report)
 
-    found = list(problems([run.content()], "sqlite"))
+    found = list(counts.problems())
     assert found == ([] if holds else ["no test of tests/conformance passed for G4"])
 
 
 @pytest.mark.parametrize(("database", "holds"), [("sqlite", True), ("postgres", False), ("mysql", False)])
 def test_permits_need_a_test_wherever_they_are_used(database, holds):
-    run = {"passed": dict.fromkeys(set(GUARANTEE_NAMES) - {"G23"}, 1), "reasons": {}}
+    counts = counts_after_passing(database, except_for="G23")
 
-    assert list(problems([run], database)) == (
-        [] if holds else ["no test of tests/conformance passed for G23"]
-    )
+    assert list(counts.problems()) == ([] if holds else ["no test of tests/conformance passed for G23"])
+
+
+@pytest.mark.parametrize(("untested", "status"), [(None, 0), ("G4", 1)])
+def test_a_guarantee_without_a_passed_test_fails_a_green_run(untested, status):
+    session = SimpleNamespace(exitstatus=pytest.ExitCode.OK)
+
+    counts_after_passing("sqlite", except_for=untested).pytest_sessionfinish(session)
+
+    assert session.exitstatus == status

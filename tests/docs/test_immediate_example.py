@@ -1,12 +1,9 @@
 """The example of `run_jobs_immediately()` in testing.md runs as the page shows it."""
 
-import pytest
 from django.db import transaction
 
 from tests.docs.code_blocks import find_code_block
 from tests.testing.handlers import note
-
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
 
 
 def test_the_example_collects_the_run_of_an_order(db):

@@ -16,11 +16,7 @@ from tests.support.processes import WAIT_TIMEOUT, wait_until
 
 PAGE = DOCS / "guarantees.md"
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.only_on("postgres", "mysql"),
-    pytest.mark.django_db(transaction=True),
-]
+pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

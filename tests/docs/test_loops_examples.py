@@ -13,7 +13,7 @@ from django_backwave.testing import run_jobs, run_schedules
 from tests.app.models import Entry
 from tests.docs.code_blocks import DOCS, code_blocks
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def create_invoice(customer, day, cents):
@@ -43,7 +43,6 @@ def shop(empty_registries, clock, monkeypatch, tmp_path):
     return module
 
 
-@pytest.mark.sample
 def test_the_nightly_run_bills_each_active_customer_once_a_day(shop):
     results = run_schedules("shop.jobs.bill", until=timedelta(days=3), run=True)
 

@@ -25,11 +25,7 @@ from tests.docs.support import failing_once, installed_shop, run_with_retries
 
 PAGE = DOCS / "mail.md"
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)

@@ -32,7 +32,7 @@ def test_no_page_or_message_migrates_all_apps_in_a_named_database():
     assert [file.name for file in files if "migrate --database" in file.read_text(encoding="utf-8")] == []
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["manual", "error message"])
 def test_the_advised_command_creates_our_tables_and_runs_no_data_migration(tmp_path, source):
     project = Project(tmp_path, SETTINGS.format(folder=str(tmp_path)))

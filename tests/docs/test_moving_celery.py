@@ -13,12 +13,7 @@ from tests.docs.moving import PAGE, add_recipes, lines_left_behind
 from tests.docs.project import Project
 from tests.support.optional_programs import require_module
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra,
-    pytest.mark.not_on("mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.repeat_on("postgres")]
 
 LATER = datetime(2100, 1, 15, 9, 30, 20, tzinfo=UTC)
 APP = """

@@ -15,11 +15,7 @@ from tests.docs.project import Project
 from tests.support.optional_programs import require_module
 from tests.support.ports import free_port
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 LATER = datetime(2100, 1, 15, 9, 30, 20, tzinfo=UTC)
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -176,7 +172,7 @@ for twin in [send.s("first twin"), send.s("second twin")]:
 """
 
 
-@pytest.mark.parametrize("utc", [True, pytest.param(False, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("utc", [True, False])
 def test_hueys_tasks_move_once_with_their_times(tmp_path, utc):
     require_module("huey")
     settings = HUEY_SETTINGS.format(file=str(tmp_path / "huey.sqlite3"), utc=utc)
@@ -229,7 +225,6 @@ HUEY.dequeue()
 """
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize("huey_class", ["RedisHuey", "PriorityRedisHuey"])
 def test_hueys_running_tasks_are_named_until_they_are_requeued(tmp_path, redis_port, huey_class):
     require_module("huey")
@@ -294,7 +289,6 @@ django_rq.get_queue().enqueue("shop.tasks.send", "same id", job_id="order-7")
 """
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize("prefix", ["rq", "{shop}"])
 def test_rqs_jobs_move_once_with_their_times(tmp_path, redis_port, monkeypatch, prefix):
     require_module("django_rq")
@@ -361,7 +355,6 @@ os._exit(1)
 """
 
 
-@pytest.mark.extra
 def test_a_kill_during_rqs_delete_leaves_nothing_behind(tmp_path, redis_port):
     require_module("django_rq")
     project = create_old_project(
@@ -378,7 +371,6 @@ def test_a_kill_during_rqs_delete_leaves_nothing_behind(tmp_path, redis_port):
     assert moved_arguments() == ["first", "keyed"]
 
 
-@pytest.mark.extra
 def test_the_remains_of_a_deleted_rq_job_stop_no_other_job(tmp_path, redis_port):
     require_module("django_rq")
     project = create_old_project(
@@ -394,7 +386,6 @@ def test_the_remains_of_a_deleted_rq_job_stop_no_other_job(tmp_path, redis_port)
     assert moved_arguments() == ["first"]
 
 
-@pytest.mark.extra
 def test_a_redis_that_does_not_answer_stops_no_other_queue(tmp_path, redis_port):
     require_module("django_rq")
     settings = RQ_SETTINGS.format(port=redis_port) + f"RQ_QUEUES['default']['PORT'] = {free_port()}"
@@ -616,7 +607,6 @@ with time_machine.travel(LATER + timedelta(minutes=5)), virtual_clock(LATER + ti
 """
 
 
-@pytest.mark.extra
 @pytest.mark.fresh_database  # because the project adds tables
 def test_a_schedule_that_comes_due_between_a_kill_and_the_next_move_runs_once(q2_project):
     require_module("time_machine")

@@ -20,11 +20,7 @@ from tests.docs.code_blocks import code_in_last_column, find_code_block
 from tests.docs.project import Project
 from tests.docs.support import run_with_retries
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 PAGE = "other-queues.md"
 CELLS_BY_TEST = {
@@ -234,7 +230,7 @@ HANGING_BODY = """try:
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_how_to_time_out(tmp_path, cell):
     [options] = cell
     source = job_source(options, HANGING_BODY, "f()")
@@ -245,7 +241,7 @@ def test_how_to_time_out(tmp_path, cell):
     assert Attempt.objects.get().error_class.endswith("TimedOut")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_how_to_get_a_new_process(tmp_path, cell):
     options, flags = cell
     source = job_source(options, "return os.getpid()", "f()")
@@ -337,7 +333,7 @@ def test_how_to_pause_a_task(shop, evaluate, cell):
     assert run_for_outputs() == [14]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_how_to_run_one_at_a_time(tmp_path, cell):
     source = job_source(*cell, body="print('start'); time.sleep(0.2); print('end')", signature="f()")
     project = Project(tmp_path, tasks=f"import time{IMPORTS}{source}")
@@ -410,7 +406,7 @@ def test_how_to_requeue_all_failures(shop, cell):
     assert [run.result.id for run in run_jobs()] == [failed.id]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_how_to_run_a_worker(tmp_path, cell):
     project = Project(tmp_path, tasks=IMPORTS + job_source(body="print(queue)", signature="f(queue)"))
     project.run_script(

@@ -7,7 +7,7 @@ from django_backwave import JobState, job
 from django_backwave.models import Job
 from tests.docs.code_blocks import DOCS, code_blocks
 
-pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 NAME = "shop.jobs.send_receipt"
 

@@ -59,11 +59,7 @@ GIVEN = (CardDeclined, F, HttpResponse, SlowDown, csrf_exempt, csv, date, loggin
 CLIENTS = ("gateway", "payments", "reports", "requests", "search", "verified_event")
 HELPERS = ("post_event", "read_rows", "save_rows", "send_reminder")
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture
@@ -503,7 +499,7 @@ def send_receipt(order_id):
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_enqueue_from_the_command_line(tmp_path):
     project = Project(tmp_path, jobs=IMPORTS + RECEIPT_JOB)
     *command, code = shlex.split(RECIPES["Enqueue from the command line"].removeprefix("$ python manage.py"))
@@ -572,9 +568,7 @@ def test_a_cron_monitor_in_sentry(load_recipe, check_ins, interruption):
     assert check_ins[0]["monitor_config"]["timezone"] == "Europe/Berlin"
 
 
-@pytest.mark.not_on("postgres", "mysql")
-@pytest.mark.extra
-@pytest.mark.process
+@pytest.mark.slow
 def test_wagtail(tmp_path):
     venv, site = tmp_path / "venv", tmp_path / "site"
     subprocess.run([sys.executable, "-m", "venv", venv], check=True)

@@ -23,7 +23,7 @@ def example(text):
 ORDER, NEWSLETTER, STATUS, ITS_TEST = map(example, ["def fulfil", "def send_news", ".steps()", "def test_"])
 WEEK = timedelta(days=8)
 
-pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 class CardDeclined(Exception):

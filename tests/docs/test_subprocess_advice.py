@@ -12,13 +12,7 @@ from tests.docs.code_blocks import DOCS, ROOT, code_blocks
 from tests.support.databases import child_environment
 from tests.worker.support import SETTINGS, enqueue, reload_job
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.slow,
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 PROJECT_SETTINGS = """
 import os

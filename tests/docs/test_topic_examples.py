@@ -19,7 +19,7 @@ from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.app.models import Account
 from tests.docs.code_blocks import DOCS, code_blocks
 
-pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 DAY = timedelta(days=1)
 

@@ -98,7 +98,7 @@ def tutorial_runner(tmp_path: Path) -> Iterator[TutorialRunner]:
         reader.worker.press_ctrl_c()
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_every_step_does_what_the_page_says(tutorial_runner: TutorialRunner) -> None:
     tutorial_runner.do_the_quickstart()
@@ -120,7 +120,6 @@ def test_every_step_does_what_the_page_says(tutorial_runner: TutorialRunner) -> 
     )
 
 
-@pytest.mark.rest
 def test_systemd_unit_runs_a_command_shown_in_the_tutorial() -> None:
     [started] = re.findall(r"^ExecStart=\S+/(python .*)", TEXT, re.MULTILINE)
 

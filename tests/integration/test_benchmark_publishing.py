@@ -23,8 +23,6 @@ from benchmarks.run_facts import (
 )
 from benchmarks.takeaways import TAKEAWAYS
 
-pytestmark = pytest.mark.rest
-
 SECTION = "What it is.\n\nMeasured with `--rounds 3`.\n\nWhat it means."
 
 

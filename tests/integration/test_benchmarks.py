@@ -62,9 +62,6 @@ from django_backwave.core.driver import driver
 from tests.support.optional_programs import require_program
 from tests.support.processes import wait_until
 
-pytestmark = pytest.mark.rest
-
-
 if TYPE_CHECKING:
     from benchmarks.processes import Workers
     from benchmarks.server import PostgresDatabases

@@ -34,18 +34,6 @@ from tests.kept.handlers import (
 from tests.kept.upgrades import DUMP_TIMES, load_and_migrate, stored_rows
 from tests.store.migrate.releases import RELEASES
 
-#: SQLite takes every release. The servers leave these to `extra`, because their neighbours cover them.
-EXTRA_ON = {
-    "0.2.0": ("postgres", "mysql"),
-    "0.4.0": ("postgres", "mysql"),
-    "0.5.0": ("mysql",),
-    "0.6.0": ("mysql",),
-    "0.7.0": ("mysql",),
-    "1.0.0": ("mysql",),
-    "1.1.0": ("mysql",),
-    "1.2.0": ("mysql",),
-}
-
 #: These have no tenants, parts or bounded schedules.
 RELEASES_BEFORE_1_1 = [release for release in RELEASES if release.startswith(("0.", "1.0."))]
 
@@ -86,9 +74,7 @@ def jobs_by_label():
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("clock")
-@pytest.mark.parametrize(
-    "release", [pytest.param(each, marks=pytest.mark.extra_on(*EXTRA_ON.get(each, ()))) for each in RELEASES]
-)
+@pytest.mark.parametrize("release", RELEASES)
 def test_database_of_an_earlier_release_migrates_and_its_jobs_still_run(release):
     load_and_migrate(release)
     has_loops_and_secrets = release not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0")

@@ -13,13 +13,12 @@ from django_backwave.core.protocol import StopReason
 from tests.api.handlers import echo
 from tests.kept.live_objects import CHILD_ID, PARENT_ID, create_parent_and_child, make_live_objects
 from tests.kept.values import names_in_pickle
-from tests.support.report import NEEDS_SAME_DJANGO
 
 HERE = Path(__file__).parent
 LOADABLE = set(json.loads((HERE / "kept.json").read_text())["loadable"])
 STORED = {file.parent.name: json.loads(file.read_text()) for file in sorted(HERE.glob("*/live_objects.json"))}
 
-pytestmark = [pytest.mark.django_db, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.only_on("sqlite")]
 
 
 @pytest.fixture(params=STORED)
@@ -51,7 +50,7 @@ def test_a_pickled_backend_enqueues(stored):
 @pytest.mark.filterwarnings("ignore:Pickled .* Django version:RuntimeWarning")
 def test_pickled_querysets_keep_their_rows_and_can_run_again(stored):
     if list(django.VERSION[:2]) != stored["django"]:
-        pytest.skip(NEEDS_SAME_DJANGO)
+        pytest.skip("needs the version of Django that made the pickle")
     jobs = load(stored, "jobs")
     assert [job.pk for job in jobs] == [PARENT_ID, CHILD_ID]
 

@@ -122,8 +122,7 @@ def run_in_shell(*arguments, closed=(), unbuffered=""):
         os.close(writer)
 
 
-@pytest.mark.process
-@pytest.mark.extra_on("postgres", "mysql")
+@pytest.mark.slow
 class TestClosedPipe:
     @pytest.mark.parametrize("unbuffered", ["", "1"])
     @pytest.mark.parametrize("name", ENDING_COMMANDS)
@@ -171,8 +170,7 @@ def test_projects_own_escaping_command_notices_a_closed_pipe():
         call_command(Follow())
 
 
-@pytest.mark.process
-@pytest.mark.extra_on("postgres", "mysql")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENDING_COMMANDS)
 def test_verbosity_0_prints_nothing_when_all_is_well(name, tmp_path):
     arguments = healthy_arguments(name, finished_job().pk, tmp_path)
@@ -183,7 +181,7 @@ def test_verbosity_0_prints_nothing_when_all_is_well(name, tmp_path):
     assert ended.returncode == 0
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_worker_at_verbosity_0_prints_nothing_about_a_job_that_succeeds(tmp_path):
     job = workers.enqueue("write_to_journal", str(tmp_path / "journal"), "ran")
 

@@ -10,7 +10,7 @@ from tests.features.steps.support import DAY, plain_workflow  # noqa: F401
 from tests.store.latches.support import FATAL, enqueue_job, finish_job, sweep
 from tests.support.commands import call_backwave_command
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def output_lines(*arguments):

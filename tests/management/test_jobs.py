@@ -17,7 +17,7 @@ from tests.store.latches.support import FATAL, enqueue_job, finish_job, sweep
 from tests.support.commands import call_backwave_command
 from tests.support.factories import ready_job
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def run(*arguments):

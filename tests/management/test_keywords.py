@@ -20,8 +20,6 @@ from django_backwave.models import Job
 from tests.management.support import COMMANDS, load_command, options_of
 from tests.support.factories import ready_job
 
-pytestmark = pytest.mark.not_on("postgres", "mysql")
-
 JOB_ID = UUID("01a2a9f7-6d74-715a-9713-8ce641ac56e9")
 
 #: Each option gets all of these. Most refuse most of them.
@@ -42,7 +40,7 @@ class Queues(str, Enum):  # noqa: UP042 - unlike a StrEnum's, its str() is not i
     MAIL = "mail"
 
 
-@pytest.fixture(params=[*COMMANDS, pytest.param("backwave_worker with Celery", marks=pytest.mark.rest)])
+@pytest.fixture(params=[*COMMANDS, "backwave_worker with Celery"])
 def name(request, monkeypatch):
     if "Celery" in request.param:
         module = pytest.importorskip("django_backwave.contrib.celery.command")

@@ -16,9 +16,6 @@ from django_backwave.client import registry
 from django_backwave.management.manifest import jobs
 from django_backwave.management.manifest.jobs import ManifestEntry, find_breaking_changes
 
-pytestmark = pytest.mark.not_on("postgres", "mysql")
-
-
 EXAMPLE = Path(__file__).resolve().parents[2] / "example_project"
 FILE = "backwave_manifest.json"
 
@@ -350,7 +347,7 @@ class TestBreaches:
         assert line.startswith("b: not every call stored for (order_id) fits ()")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_the_example_has_a_manifest_that_is_up_to_date():
     """As its continuous integration would find out: system checks run, and no database is asked."""
     done = subprocess.run(

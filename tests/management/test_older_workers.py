@@ -15,7 +15,7 @@ from django_backwave.store.running.heartbeat import register_worker
 from tests.support.processes import running_command, wait_until
 from tests.worker import support
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres", "mysql")]
 
 NAME = "web1:7:abcd"
 
@@ -97,8 +97,7 @@ def test_later_versions_run_side_by_side(meanwhile, caplog, version):
     assert not caplog.text
 
 
-@pytest.mark.process
-@pytest.mark.extra_on("postgres", "mysql")
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [(), ("--processes", "2")], ids=["alone", "supervised"])
 def test_command_exits_with_1_and_runs_no_job(tmp_path, arguments):
     write_worker_row()

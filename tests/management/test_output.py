@@ -12,8 +12,6 @@ from django_backwave import job
 from django_backwave.client import registry
 from django_backwave.management.base import BackWaveCommand
 
-pytestmark = pytest.mark.not_on("postgres", "mysql")
-
 NAME = "Łódź 東京 é … 🙂"
 OURS = sorted(name for name, app in get_commands().items() if app == "django_backwave")
 

@@ -15,7 +15,7 @@ from django_backwave.models import Attempt, Job
 from django_backwave.store.maintenance import retention
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def finished_job(state: JobState, days: float) -> Job:

@@ -12,7 +12,7 @@ from django_backwave.models import Job, Key
 from django_backwave.store.maintenance import retention
 from tests.store.keyed_jobs import claim_and_settle, enqueue, keyed_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def create_old_keyed_jobs(*windows: str | float, days: float = 8) -> None:

@@ -18,7 +18,7 @@ from tests.support.factories import ready_job
 from tests.support.processes import wait_until
 from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state, worker
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 
 
@@ -61,8 +61,7 @@ def test_comma_separated_queue_option_also_selects_the_literal_name(typed, meant
     assert [line.split()[0].removeprefix("action=") for line in caplog.messages] == warnings
 
 
-@pytest.mark.sample
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_worker_normalizes_queue_options_and_warns_about_misspellings():
     jobs = [
@@ -78,7 +77,7 @@ def test_worker_normalizes_queue_options_and_warns_about_misspellings():
     assert "value=Parcels: did you mean 'parcels'?" in warning
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_an_excluded_queue_is_left_alone_and_counts_as_unserved():
     before = enqueue("write_to_journal", os.devnull, "", queue="reports")

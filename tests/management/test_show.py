@@ -18,7 +18,7 @@ from tests.monitoring.support import dead_letter_id
 from tests.support.commands import call_backwave_command
 from tests.support.factories import NOW, WORKER, claimed_job, ready_job
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 text_or_json = pytest.mark.parametrize("form", [[], ["--json"]], ids=["text", "json"])
 

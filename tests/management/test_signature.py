@@ -15,9 +15,6 @@ from django_backwave.management.manifest.signature import (
     signature_to_text,
 )
 
-pytestmark = pytest.mark.rest
-
-
 MOVED = "positional arguments would go to another parameter"
 
 

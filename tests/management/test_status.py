@@ -20,7 +20,7 @@ from django_backwave.store.running.heartbeat import register_worker
 from tests.support.factories import claimed_job, ready_job
 from tests.support.processes import run_command
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def status(*arguments: str) -> tuple[str, str, int]:
@@ -187,7 +187,7 @@ def test_an_unknown_database_is_refused():
         call_command("backwave_status", database="nope")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_non_ascii_queue_name_on_an_ascii_terminal_exits_with_code_0():
     ready_job(now=None, queue="größe")

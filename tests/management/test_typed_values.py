@@ -22,7 +22,7 @@ from tests.monitoring.support import dead_letter_id
 from tests.support.commands import call_backwave_command
 from tests.support.factories import ready_job
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 ACTIONS_WITH_NAME = [action for action, taken in _OPTIONS_BY_ACTION.items() if "name" in taken]
 FILTER_ACTIONS = [action for action, taken in _OPTIONS_BY_ACTION.items() if "state" in taken]

@@ -11,7 +11,7 @@ from django_backwave.monitoring.reads.metrics import Metrics, ReadBounds
 from django_backwave.monitoring.reads.waits import backdated, waiting_sample
 from tests.support.factories import NOW, now_plus, ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = pytest.mark.django_db
 
 YESTERDAY = now_plus(-19 * 3600)
 PLACES = [pytest.param({}, id="ready"), pytest.param({"state": WAITING, "lane": "mail/"}, id="lane")]

@@ -20,13 +20,7 @@ from tests.store.limits.support import ManualWorker, enqueue_for_tenants, redefi
 from tests.support.commands import call_backwave_command
 from tests.support.factories import now_plus
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-    pytest.mark.fresh_database("postgres"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.fresh_database("postgres")]
 
 NAMES = ["both", "export", "push", "resize", "single", "text"]
 HOURS = 6 * 3600

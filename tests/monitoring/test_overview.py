@@ -34,7 +34,7 @@ from tests.monitoring.support import (
 from tests.monitoring.why.support import JOB_NAME, register_live_worker
 from tests.support.factories import FAILED, NOW, claimed_job, make_report, now_plus, ready_job, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture(autouse=True)

@@ -18,12 +18,7 @@ from tests.monitoring.why.support import register_live_worker
 from tests.support.commands import call_backwave_command
 from tests.support.factories import NOW, now_plus, ready_job
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.slow,
-    pytest.mark.extra_on("mysql"),
-    pytest.mark.fresh_database,
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.fresh_database]
 
 #: The numbers up to {0}, an id, and an instant of the last three hours.
 DIALECTS = {

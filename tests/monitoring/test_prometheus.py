@@ -20,11 +20,7 @@ from tests.support.optional_programs import require_program
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.not_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
 def dashboard_panels():

@@ -20,7 +20,7 @@ from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import sweep
 from tests.support.factories import NOW, claimed_job, make_report, now_plus, ready_job, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 QUEUES = admin_url("pause", "changelist")
 

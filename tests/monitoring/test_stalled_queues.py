@@ -23,12 +23,7 @@ from tests.store.limits import handlers as limited
 from tests.store.limits import support as lanes
 from tests.support.factories import FAILED, WORKER, claim
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 NAMES = ["step", "single", "push"]
 REPLACING = {"queue_name": "mail", "key": "s3cret", "on_conflict": "replace", "unique_for": "pending"}

@@ -5,12 +5,7 @@ import pytest
 from django_backwave.models import Worker
 from tests.support import processes
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.slow,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.mark.parametrize(("options", "expected"), [(["--strict"], ["high"]), ([], [])])

@@ -31,7 +31,7 @@ from tests.support.factories import (
     settle_reports,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 DONE, MINUTE = ("succeeded", ""), minute_of(NOW)
 ONE = TallyKey(MINUTE, JOB_NAME, "default", "succeeded", "", 5), (1, 0.0, 0.0)

@@ -11,12 +11,7 @@ from tests.monitoring.support import BEARER, OVERVIEW_URL, overview_lines, scrap
 from tests.monitoring.why.support import JOB_NAME, reason_codes, register_live_worker
 from tests.support.factories import now_plus, ready_job
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def job(due_in, since=None, **columns):

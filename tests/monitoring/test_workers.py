@@ -33,11 +33,7 @@ from tests.worker.support import (
     worker,
 )
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("sqlite", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.monitoring.handlers"}
 

@@ -11,7 +11,7 @@ from tests.admin.conftest import admin_url, staff_client
 from tests.app.jobs import add
 from tests.operations.moved_job import NEW, OLD, invoice
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 either_name = pytest.mark.parametrize("name", [NEW, OLD])
 

@@ -20,7 +20,7 @@ from tests.store.latches.support import (
     sweep,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def count(verb, **filters):

@@ -10,11 +10,7 @@ from tests.store.latches.support import settle_job
 from tests.store.limits.handlers import export, free
 from tests.store.limits.support import start_jobs
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 class Name(str, Enum):  # noqa: UP042 - the older way, which formats by its name

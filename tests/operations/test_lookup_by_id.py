@@ -8,7 +8,7 @@ import pytest
 from django_backwave import CancelResult, operations
 from tests.app.jobs import add
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def test_operation_result_accepts_string_ids_and_keeps_uuid_keys():

@@ -6,7 +6,7 @@ from django_backwave import GiveUp, JobState, job, operations
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 class CardDeclined(Exception):

@@ -5,7 +5,7 @@ import pytest
 from django_backwave import job, operations
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 prices = []
 

@@ -7,7 +7,7 @@ from django_backwave.testing import run_jobs
 from tests.api.handlers import echo
 from tests.docs.code_blocks import DOCS, code_blocks
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def test_manuals_function_pauses_all_queues_and_returns_those_to_resume():

@@ -11,7 +11,7 @@ from tests.admin.conftest import admin_url, page_messages, staff_client
 from tests.api.handlers import echo
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 refused_targets = pytest.mark.parametrize(
     ("kind", "typed", "advice"),

@@ -18,7 +18,6 @@ from django_backwave.models import Job
 from django_backwave.store.database.locking import has_row_locks
 from tests.support.factories import second_connection, settle_reports
 from tests.support.processes import wait_until
-from tests.support.report import only_on_reason
 
 WAIT_TIMEOUT = 60.0  # seconds until a race that hangs is given up
 
@@ -26,7 +25,7 @@ WAIT_TIMEOUT = 60.0  # seconds until a race that hangs is given up
 def needs_row_locks() -> None:
     """Skip a test about two open transactions where only one can write at a time."""
     if not has_row_locks("default"):
-        pytest.skip(only_on_reason(("postgres", "mysql")))
+        pytest.skip("needs row locks")
 
 
 def run_concurrently(*calls: Callable[[], Any]) -> list[Any]:

@@ -2,8 +2,6 @@
 
 import pytest
 
-from tests.support.report import NEEDS_SNAPSHOT_ISOLATION
-
 
 def use_repeatable_read(cursor, *, snapshot_isolation, whole_session=True):
     """Change the cursor's session. MariaDB 11.8 has snapshot isolation by default, and 10.11 as an option."""
@@ -11,6 +9,6 @@ def use_repeatable_read(cursor, *, snapshot_isolation, whole_session=True):
     if cursor.fetchone():
         cursor.execute("SET innodb_snapshot_isolation = %s", [snapshot_isolation])
     elif snapshot_isolation:
-        pytest.skip(NEEDS_SNAPSHOT_ISOLATION)
+        pytest.skip("needs innodb_snapshot_isolation")
     scope = "SESSION TRANSACTION" if whole_session else "TRANSACTION"
     cursor.execute(f"SET {scope} ISOLATION LEVEL REPEATABLE READ")

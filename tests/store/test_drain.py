@@ -17,7 +17,7 @@ from django_backwave.store.database import clock
 from django_backwave.store.reads.drain_failures import find_job_left_by_worker_fault
 from tests.support.factories import FAILED, claimed_job, make_report, ready_job, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = pytest.mark.django_db
 
 NAME = "shop.send_receipt"
 

@@ -11,20 +11,11 @@ from django.db import connection
 from django_backwave.store.database import failpoint
 from tests.store.multi_write_transactions import encode_for_command_line, transactions_by_failpoint
 from tests.support.processes import run_command, wait_until
-from tests.support.report import only_on_reason
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 #: On PostgreSQL these are one statement each.
 PORTABLE = ("claim:", "settle:", "lane:")
-
-#: A death takes a process, and the database treats all deaths alike. The other points are `extra`.
-DEATHS = (
-    "complete: history written",
-    "key: generation noted",
-    "expire: rows written",
-    "unblock: children freed",
-)
 
 
 class Crash(Exception):
@@ -39,7 +30,7 @@ def snapshot_database():
 
 def prepare_transaction(point):
     if connection.vendor == "postgresql" and point.startswith(PORTABLE):
-        pytest.skip(only_on_reason(("sqlite", "mysql")))
+        pytest.skip("only the portable engine has this failpoint")
     transaction = transactions_by_failpoint()[point]
     return transaction, transaction.prepare()
 
@@ -75,15 +66,7 @@ def test_exception_between_two_writes_rolls_back_both(point):
 
 
 @pytest.mark.slow
-@pytest.mark.process
-@pytest.mark.extra_on("sqlite", "mysql")  # the quick tests break the same transactions on every database
-@pytest.mark.parametrize(
-    "point",
-    [
-        point if point in DEATHS else pytest.param(point, marks=pytest.mark.extra)
-        for point in failpoint.IN_TRANSACTION_POINTS
-    ],
-)
+@pytest.mark.parametrize("point", failpoint.IN_TRANSACTION_POINTS)
 def test_sigkill_between_two_writes_rolls_back_both(point):
     """G2, G5: as the kernel's memory killer brings it; the database is left to clean up by itself."""
     transaction, given = prepare_transaction(point)

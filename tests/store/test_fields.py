@@ -25,7 +25,7 @@ from django_backwave.models.fields import (
 )
 from tests.support.factories import NOW, ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = pytest.mark.django_db
 
 JSON = {
     "large float": [1e22, 1e16, 1.7976931348623157e308],

@@ -13,10 +13,7 @@ from tests.amqp.support import echo
 from tests.app.models import Export
 from tests.docs.code_blocks import find_code_block
 
-pytestmark = [
-    pytest.mark.django_db(databases=["default", "other"]),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 MODELS = list(apps.get_app_config("django_backwave").get_models())
 

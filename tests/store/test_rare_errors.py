@@ -21,7 +21,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.mark.only_on("mysql")

@@ -42,7 +42,7 @@ from tests.support.factories import (
 )
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 END = "the end of what this test says"
 

@@ -59,11 +59,8 @@ MAX_TEMPLATES = 4
 class ForkedProcess:
     """A process that a template has forked, with what `subprocess.Popen` offers of it."""
 
-    #: The CPU time of all that have ended. They are not our children, so `os.times()` lacks it.
-    processor_seconds = 0.0
-
     def __init__(self, pid: int, end: int) -> None:
-        """``end``: a descriptor on which its exit code and its CPU time will come."""
+        """``end``: a descriptor on which its exit code will come."""
         self.pid = pid
         self.returncode: int | None = None
         self._end = end
@@ -79,8 +76,7 @@ class ForkedProcess:
         if self.returncode is None:
             if not select.select([self._end], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired(str(self.pid), timeout)
-            self.returncode, seconds = json.loads(os.read(self._end, 100))
-            ForkedProcess.processor_seconds += seconds
+            self.returncode = int(os.read(self._end, 100))
             os.close(self._end)
         return self.returncode
 
@@ -220,7 +216,7 @@ def _fork_and_report_exit(line: socket.socket, stderr: int, end: int) -> None:
     line.send(str(pid).encode())
     line.close()
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    os.write(end, json.dumps([code, sum(os.times()[:4])]).encode())
+    os.write(end, str(code).encode())
     os._exit(0)
 
 

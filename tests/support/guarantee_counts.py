@@ -1,11 +1,9 @@
-"""How many tests of each guarantee passed in a run, and whether that shows that all guarantees hold."""
+"""The option `--all-guarantees`: a run fails unless a test of each guarantee has passed in it."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import chain
-from typing import Any
 
 import pytest
 
@@ -20,36 +18,43 @@ NEEDED_CAPABILITIES = {"G23": ("row_locks",)}
 
 
 class GuaranteeCounts:
-    """What one run of the tests has shown, on one server."""
+    """A pytest plugin that counts the results of `tests/conformance` on one database."""
 
-    def __init__(self) -> None:
-        self._passed: Counter[str] = Counter()
-        self._reasons: Counter[str] = Counter()
+    def __init__(self, database: str) -> None:
+        self._database = database
+        self._passed: set[str] = set()
+        self._skip_reasons: Counter[str] = Counter()
 
-    def add(self, report: pytest.TestReport, skipped_for: str | None) -> None:
-        """Count one test of `tests/conformance`, its setup and tear-down only if they skip."""
-        told = dict(report.user_properties)
-        if "guarantee" not in told:
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Count one test. Its setup and teardown matter only if they skip."""
+        guarantee = dict(report.user_properties).get("guarantee")
+        if guarantee is None:
             return
-        if skipped_for is not None:
-            self._reasons[skipped_for] += 1
+        if report.skipped:
+            reason = report.wasxfail if hasattr(report, "wasxfail") else report.longrepr[2]
+            self._skip_reasons[reason.removeprefix("Skipped: ")] += 1
         elif report.passed and report.when == "call":
-            self._passed[str(told["guarantee"])] += 1
+            self._passed.add(guarantee)
 
-    def content(self) -> dict[str, Any]:
-        """Return it as the report keeps it."""
-        return {"passed": dict(self._passed), "reasons": dict(self._reasons)}
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        """Fail a run that would otherwise look like a proof of all guarantees."""
+        if session.exitstatus == pytest.ExitCode.OK and any(self.problems()):
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        """Say why the run has failed."""
+        for problem in self.problems():
+            terminalreporter.write_line(f"FAILED on {self._database}: {problem}", red=True)
 
-def problems(runs: list[dict[str, Any]], database: str) -> Iterator[str]:
-    """Yield what keeps the runs on a database from showing that each guarantee holds there."""
-    for reason, count in chain.from_iterable(run["reasons"].items() for run in runs):
-        if not may_skip(reason, database):
-            yield f"{count} tests of tests/conformance skipped for no capability that it lacks: {reason}"
-    applying = [
-        name
-        for name in GUARANTEE_NAMES
-        if not missing_capabilities(NEEDED_CAPABILITIES.get(name, ()), database)
-    ]
-    if missing := [name for name in applying if not any(run["passed"].get(name) for run in runs)]:
-        yield f"no test of tests/conformance passed for {', '.join(missing)}"
+    def problems(self) -> Iterator[str]:
+        """Yield what keeps this run from showing that each guarantee holds on its database."""
+        for reason, count in self._skip_reasons.items():
+            if not may_skip(reason, self._database):
+                yield f"{count} tests of tests/conformance skipped for no capability that it lacks: {reason}"
+        applying = [
+            name
+            for name in GUARANTEE_NAMES
+            if not missing_capabilities(NEEDED_CAPABILITIES.get(name, ()), self._database)
+        ]
+        if missing := [name for name in applying if name not in self._passed]:
+            yield f"no test of tests/conformance passed for {', '.join(missing)}"

@@ -1,32 +1,34 @@
 """Programs and packages that only some tests need.
 
-Without one, its tests are skipped with a reason that says what to install. Only `.ci/run` fails for that.
+Without one, its tests are skipped with a reason that says what to install. They fail instead if
+BACKWAVE_TEST_REQUIRE_PROGRAMS is set, as it is in CI, where a skip would go unnoticed.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 from importlib.util import find_spec
+from typing import NoReturn
 
 import pytest
 
 
 def require_program(program: str, *, package: str | None = None) -> str:
-    """Return a program's path, or skip the test. `package` is its Debian package, if the name differs."""
+    """Return a program's path, or end the test. `package` is its Debian package, if the name differs."""
     path = shutil.which(program, path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
     if path is None:
-        pytest.skip(f"needs {program}: install the Debian package {package or program}")
+        _skip_or_fail(f"needs {program}: install the Debian package {package or program}")
     return path
 
 
 def require_module(module: str) -> None:
-    """Skip the test unless a Python package of the extra `dev` is installed."""
+    """End the test unless a Python package of the extra `dev` is installed."""
     if find_spec(module) is None:
-        pytest.skip(f"needs {module}: install it with `make venv`")
+        _skip_or_fail(f"needs {module}: install it with `make venv`")
 
 
-def is_missing_program(reason: str) -> bool:
-    """Say whether a test was skipped for something that is not installed."""
-    return re.match(r"needs \S+: install ", reason) is not None
+def _skip_or_fail(reason: str) -> NoReturn:
+    if os.environ.get("BACKWAVE_TEST_REQUIRE_PROGRAMS"):
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)

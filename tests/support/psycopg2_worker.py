@@ -3,9 +3,8 @@
 import sys
 from contextlib import contextmanager
 
-import pytest
-
 from tests.support.databases import child_environment
+from tests.support.optional_programs import require_module
 from tests.support.processes import Process
 
 _SCRIPT = """
@@ -19,7 +18,7 @@ execute_from_command_line()
 @contextmanager
 def psycopg2_worker(*arguments, **environment):
     """Run such a worker for the time of the block."""
-    pytest.importorskip("psycopg2", reason="install the extra [dev]")
+    require_module("psycopg2")
     command = [sys.executable, "-c", _SCRIPT, "backwave_worker", *arguments]
     process = Process(command, child_environment() | environment)
     try:

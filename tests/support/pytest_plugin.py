@@ -15,20 +15,22 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 from tests.support.databases import chosen_database
 from tests.support.fresh_databases import use_fresh_database
 from tests.support.postgres_server import PostgresServer
-from tests.support.suite_parts import PARTS
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Declare what `tests/support/run_suite.py` passes."""
-    parser.addoption("--part", choices=PARTS, help="run one of the parts in tests/support/suite_parts.py")
-    parser.addoption("--report", type=Path, help="write the report of tests/support/report.py to this file")
+    """Declare the options that `tests/conftest.py` implements."""
+    parser.addoption(
+        "--repeat-all", action="store_true", help="on a server, also run the tests that ask for no repeat"
+    )
+    parser.addoption(
+        "--all-guarantees", action="store_true", help="fail unless a test of each guarantee passes"
+    )
 
 
 @pytest.fixture(autouse=True)

@@ -4,8 +4,6 @@ import pytest
 
 from tests.support.check_patched_names import problems
 
-pytestmark = pytest.mark.not_on("postgres", "mysql")
-
 IMPORTS = """\
 import django_backwave.worker.poller as poller
 from django_backwave.core.driver import driver

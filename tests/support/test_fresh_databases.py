@@ -8,7 +8,7 @@ from django_backwave.store.enqueue.enqueue import insert_many
 from tests.support.factories import new_job, ready_job
 from tests.support.fresh_databases import require_fresh_database, use_fresh_database
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def index_bytes_and_statistics():

@@ -21,7 +21,7 @@ from tests.app.models import Entry
 from tests.testing import handlers
 from tests.testing.handlers import note, seen
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 START = datetime(2031, 5, 1, 12, 0, tzinfo=UTC)
 

@@ -19,7 +19,7 @@ from tests.app.jobs import add
 from tests.testing import handlers
 from tests.testing.handlers import note
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 LATER = datetime(2040, 1, 1, tzinfo=UTC)
 

@@ -18,7 +18,7 @@ from tests.support.processes import wait_until
 from tests.testing import handlers
 from tests.testing.handlers import note, seen
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 PAST, FUTURE = datetime(2020, 3, 1, tzinfo=UTC), datetime(2090, 3, 1, tzinfo=UTC)
 DAY = timedelta(days=1)

@@ -38,7 +38,7 @@ from tests.app.models import Entry
 from tests.testing import handlers
 from tests.testing.handlers import fail, note, seen
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 with_real_commits = pytest.mark.django_db(transaction=True)
 in_both_kinds_of_test = pytest.mark.parametrize(

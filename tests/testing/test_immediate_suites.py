@@ -9,7 +9,7 @@ import pytest
 
 from tests.docs.code_blocks import ROOT, find_code_block
 
-pytestmark = [pytest.mark.process, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = pytest.mark.slow
 
 SETTINGS = """
 SECRET_KEY = "only for tests"

@@ -2,12 +2,8 @@
 
 import warnings
 
-import pytest
-
 from django_backwave import mistakes
 from django_backwave.exceptions import LikelyMistake
-
-pytestmark = pytest.mark.not_on("postgres", "mysql")
 
 
 def test_production_logs_each_mistake_once(monkeypatch, caplog):

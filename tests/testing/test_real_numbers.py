@@ -8,7 +8,7 @@ import pytest
 from django_backwave.testing import run_jobs
 from tests.features.steps.parts.support import square
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def test_the_clock_advances_by_a_decimal(clock):

@@ -26,7 +26,7 @@ from tests.app.models import Entry
 from tests.testing import handlers
 from tests.testing.handlers import note, seen
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture(autouse=True)

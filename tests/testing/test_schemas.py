@@ -12,7 +12,7 @@ from django_backwave.models import Job
 from django_backwave.testing import RunError, run_jobs
 from tests.testing.handlers import note, seen
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture(autouse=True)

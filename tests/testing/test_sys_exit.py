@@ -9,7 +9,7 @@ from django_backwave import JobState, job
 from django_backwave.testing import run_jobs
 from tests.app.models import Entry
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def command(key="imported"):

@@ -13,11 +13,7 @@ from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jo
 from tests.testing import handlers
 from tests.testing.handlers import note, seen
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.urls("tests.testing.urls"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.urls("tests.testing.urls")]
 
 
 @pytest.fixture(autouse=True)

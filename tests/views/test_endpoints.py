@@ -36,11 +36,7 @@ from tests.monitoring.support import (
 from tests.monitoring.why.support import JOB_NAME, register_live_worker
 from tests.support.factories import NOW, claimed_job, now_plus, ready_job
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 METRICS, HEALTH = "/backwave/metrics", "/backwave/health"
 

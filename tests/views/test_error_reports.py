@@ -6,8 +6,6 @@ import pytest
 from django_backwave.views import error_reports, monitoring
 from tests.monitoring.support import BEARER
 
-pytestmark = pytest.mark.rest
-
 
 @pytest.fixture
 def poll(client, settings, monkeypatch, mailoutbox):

@@ -37,6 +37,8 @@ from tests.core.driver_harness import make_claimed
 from tests.support.factories import NOW, WORKER, job_row, job_with_expired_lease
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 
+pytestmark = pytest.mark.repeat_on("postgres", "mysql")
+
 NAME = "shop.send_receipt"
 SIGNALS = {
     "started": task_started,

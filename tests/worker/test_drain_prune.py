@@ -18,11 +18,7 @@ from django_backwave.worker.maintenance import drain_prune
 from django_backwave.worker.maintenance.pruner import Pruner
 from tests.worker.support import enqueue_many, run_worker
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture(autouse=True)
@@ -88,7 +84,6 @@ def test_a_prune_that_is_blocked_is_left_behind_and_the_command_succeeds(monkeyp
     assert "action=prune_failed error=TimeoutError" in caplog.text
 
 
-@pytest.mark.process
 @pytest.mark.slow
 def test_the_workers_of_a_supervisor_prune_too():
     create_old_jobs(30)

@@ -15,7 +15,7 @@ from tests.support.processes import wait_until
 from tests.worker.database_servers import alias_on, query_column, server_environment
 from tests.worker.support import enqueue, wait_for_state, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from django_backwave.worker.processes import signals
 from django_backwave.worker.project.gevent_errors import gevent_advice
 from django_backwave.worker.project.suppress_tracing import untraced_thread
 
-pytestmark = [pytest.mark.rest, pytest.mark.only_on("sqlite")]
+pytestmark = pytest.mark.only_on("sqlite")
 
 ADVICE = "gevent has monkey-patched threading"
 

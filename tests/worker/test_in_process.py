@@ -14,6 +14,8 @@ from tests.app.models import Entry
 from tests.client import returning_handlers
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.repeat_on("postgres", "mysql")
+
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("jobs", [0, 5])

@@ -18,11 +18,7 @@ from tests.worker.database_servers import query_column, server_environment
 from tests.worker.overrides import QUICK_TIMEOUT_GRACE
 from tests.worker.support import reload_job, wait_for_state
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 MODULE = "tests.worker.tenant_tasks"
 NO_TENANT = [None, None, None]
@@ -64,7 +60,6 @@ def journal(tmp_path):
     return lambda: read_journal(tmp_path / "journal")
 
 
-@pytest.mark.sample
 @pytest.mark.parametrize("name", REPORTING_TASKS)
 def test_task_runs_between_its_receivers_and_sees_their_tenant(enqueue, journal, name):
     first, second, without = (enqueue(name, tenant) for tenant in ("acme", "beta", None))

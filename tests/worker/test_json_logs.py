@@ -9,11 +9,7 @@ from tests.support.factories import ready_job
 from tests.support.optional_programs import require_module
 from tests.worker.project import FILES, Project
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.not_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 JOBS = """
 from django_backwave import job

@@ -10,10 +10,9 @@ import pytest
 from django_backwave.worker.project.logger_guard import LoggerGuard
 from tests.worker.support import HANDLERS, enqueue, run_worker, start_blocking_job, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
 
-@pytest.mark.sample
 def test_loggers_disabled_by_a_handler_are_restored_and_this_is_logged_once():
     for _ in range(2):
         enqueue("configure_logging")

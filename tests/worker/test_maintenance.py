@@ -23,6 +23,8 @@ from tests.support.factories import NOW, claimed_job, job_row, job_with_expired_
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.worker.support import make_maintenance, make_runtime
 
+pytestmark = pytest.mark.repeat_on("postgres", "mysql")
+
 WORK = {
     "a lapsed lease": (lease_grace.ending_lease_queries, job_with_expired_lease),
     "a ready job that has expired": (expire.expired_job_queries, partial(ready_job, expires_at=NOW)),

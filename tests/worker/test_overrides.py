@@ -4,11 +4,7 @@ import pytest
 
 from tests.worker.support import run_worker
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.not_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 def test_a_worker_fails_to_start_if_an_overridden_constant_does_not_exist():

@@ -22,10 +22,9 @@ from tests.worker.support import (
 )
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.slow,
     pytest.mark.django_db(transaction=True),
     pytest.mark.only_on("sqlite", "postgres"),
-    pytest.mark.extra_on("sqlite"),
 ]
 
 SLOTS = 2

@@ -11,12 +11,7 @@ from django_backwave.client import waits
 from tests.support.psycopg2_worker import psycopg2_worker
 from tests.worker.support import enqueue, wait_for_state
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.only_on("postgres"),
-    pytest.mark.process,
-    pytest.mark.slow,
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.slow]
 
 notified_worker = partial(psycopg2_worker, DJANGO_SETTINGS_MODULE="tests.worker.notify_settings")
 

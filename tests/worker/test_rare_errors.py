@@ -29,7 +29,7 @@ from tests.support.factories import OTHER_WORKER, WORKER, claimed_job, job_row, 
 from tests.support.processes import WAIT_TIMEOUT
 from tests.worker.support import unstarted_worker
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres", "mysql")]
 
 OUTAGE = OperationalError("the server has gone away")
 

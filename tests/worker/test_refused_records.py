@@ -21,7 +21,11 @@ from tests.support.processes import read_journal, wait_until
 from tests.worker.database_servers import query_column
 from tests.worker.support import run_worker, worker
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.process]
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.slow,
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 HANDLERS = "tests.worker.refused_record_handlers"
 

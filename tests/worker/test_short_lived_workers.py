@@ -18,7 +18,7 @@ from tests.amqp.support import echo
 from tests.support.factories import NOW, ready_job
 from tests.worker.support import make_maintenance, make_runtime
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 MAX_WORKERS = 300
 

@@ -15,6 +15,8 @@ from django_backwave import job
 from django_backwave.testing import run_jobs
 from django_backwave.worker.project.startup_context import StartupContext
 
+pytestmark = pytest.mark.repeat_on("postgres", "mysql")
+
 tenant = ContextVar("tenant", default=None)
 
 

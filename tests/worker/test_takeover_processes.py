@@ -20,7 +20,11 @@ from tests.worker.support import (
     worker,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 TAKE_OVER = ("--take-over", "--lease", "3600")
 

@@ -14,11 +14,7 @@ from tests.worker.upgrade_in_place import (
     use_features_in_thread,
 )
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("sqlite", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.repeat_on("postgres")]
 
 # The system checks import many modules, and so would hide that one is not preloaded.
 WORKER = ("backwave_worker", "--skip-checks", "--poll", "0.1", "--concurrency", "1")

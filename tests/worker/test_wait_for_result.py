@@ -23,7 +23,7 @@ from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker.support import BlockingJob, enqueue, start_blocking_job, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres")]
 
 on_postgres = pytest.mark.only_on("postgres")
 
@@ -116,7 +116,6 @@ def _assert_no_leaked_listeners_or_threads():
 
 
 class TestOnEveryDatabase:
-    @pytest.mark.sample
     def test_wait_reports_success_failure_and_timeout_with_a_real_worker(self, tmp_path):
         with worker():
             assert (
@@ -164,7 +163,6 @@ class TestNotification:
         """Whoever listens looks so seldom that what comes within a test's patience was told."""
         monkeypatch.setattr(patience, "LISTENING_POLL_SECONDS", 10 * WAIT_TIMEOUT)
 
-    @pytest.mark.sample
     def test_wait_is_woken_by_notify_when_the_job_succeeds(self, tmp_path):
         """With a look it would take a quarter of an hour."""
         with worker():

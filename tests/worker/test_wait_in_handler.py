@@ -13,7 +13,7 @@ from tests.support.processes import read_journal, wait_until
 from tests.worker.overrides import LONG_TIMEOUTS
 from tests.worker.support import enqueue, reload_job, wait_for_state, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres")]
 
 HANDLERS = ["wait_for_job", "wait_for_job_in_a_runner", "wait_for_job_from_async"]
 

@@ -11,7 +11,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.conftest import own_registry, write_module  # noqa: F401
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 HEADER = """
 from collections import namedtuple

@@ -8,7 +8,7 @@ from django_backwave.testing import run_jobs
 from tests.app.models import OpenVoucher, Voucher
 from tests.client.arguments.support import breaking_changes, manifest_text
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @job

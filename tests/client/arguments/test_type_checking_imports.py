@@ -18,7 +18,7 @@ from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry
 from tests.client.arguments.support import breaking_changes, manifest_text
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 HANDLER = """
 {future}

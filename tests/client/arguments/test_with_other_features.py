@@ -38,7 +38,7 @@ from tests.client.arguments.support import task_with_path
 from tests.features.schedules.support import declare_task_schedule
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture
@@ -387,7 +387,6 @@ def test_admin_displays_typed_arguments_without_fetching_model_instances(entry):
 
 
 @pytest.mark.slow
-@pytest.mark.extra
 def test_admin_pages_and_get_result_tolerate_corrupt_typed_payloads():
     jobs = [ready_job(name=show.job_name, payload=text) for text in malformed_tags.PAYLOADS]
     client = staff_client("root", superuser=True)

@@ -13,12 +13,7 @@ from tests.support.factories import ready_job
 from tests.support.processes import wait_until
 from tests.worker import support
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.slow,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 def test_worker_decodes_typed_arguments_and_rejects_corrupt_payloads_and_missing_rows():

@@ -22,9 +22,6 @@ from django_backwave.models import Job
 from tests.contract.django_tasks import handlers
 from tests.contract.django_tasks.conftest import BACKEND_PATHS, BACKWAVE_BACKEND, FUNCTIONS, run_due_jobs
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
-
 LONG_QUEUE = "q" * 100
 
 

@@ -19,8 +19,6 @@ from django_backwave.compat import TASKS_PACKAGE, InvalidTask, task
 from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import DOCS
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 OURS = "django_backwave.BackWaveBackend"
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
 LISTED_DIFFERENCES = (DOCS / "django-tasks-db.md").read_text().partition("## What else differs")[2]

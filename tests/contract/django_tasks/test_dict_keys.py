@@ -10,7 +10,7 @@ from django_backwave.exceptions import InvalidArguments
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs
 from tests.contract.django_tasks import handlers
 
-pytestmark = [pytest.mark.usefixtures("backwave_backend"), pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.usefixtures("backwave_backend")
 Size = IntEnum("Size", "SMALL LARGE")
 
 

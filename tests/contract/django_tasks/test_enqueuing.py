@@ -20,9 +20,6 @@ from django_backwave.compat import (
 )
 from tests.contract.django_tasks import handlers
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
-
 LATER = datetime(2030, 1, 1, tzinfo=UTC)
 
 

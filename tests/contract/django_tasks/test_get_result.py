@@ -30,9 +30,6 @@ from django_backwave.store.operate import actions
 from django_backwave.store.settle.settle import settle
 from tests.support.factories import claim
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
-
 keeps = pytest.mark.parametrize("backend", ["dummy", "ours"], indirect=True)
 BOOM = Failed(ErrorInfo(class_path="builtins.OSError", message="no network", traceback="Traceback: …\n"))
 LATE = TimedOut(ErrorInfo(class_path=TIMED_OUT_CLASS, message="5 s", traceback="Traceback: …\n"))

@@ -12,8 +12,6 @@ from django_backwave.compat import TASKS_PACKAGE, task, task_finished, task_star
 from django_backwave.testing import run_jobs
 from django_backwave.worker.running import inline_signals
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 OURS = "django_backwave.BackWaveBackend"
 IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
 tenant = contextvars.ContextVar("tenant", default="nobody")

@@ -10,10 +10,7 @@ from django_backwave.compat import task, task_finished, task_started
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db
 
 OURS = {"BACKEND": "django_backwave.BackWaveBackend"}
 HOUR = timedelta(hours=1)

@@ -13,9 +13,6 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from tests.contract.django_tasks.conftest import BACKEND_PATHS, BACKWAVE_BACKEND, FUNCTIONS
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
-
 #: On Django 6.0 its decorator takes no option of a backend's own.
 DECORATORS = [job] if (6, 0) <= django.VERSION < (6, 1) else [job, task]
 GIVEN = {

@@ -9,8 +9,6 @@ from django_backwave.compat import TaskResultStatus, task_finished, task_started
 from django_backwave.models import Job
 from tests.contract.django_tasks.conftest import WORKER, run_due_jobs
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 
 @pytest.fixture
 def signalled_results():

@@ -10,10 +10,7 @@ import pytest
 from django_backwave.compat import TaskResultStatus, task_finished, tasks_logger
 from tests.contract.django_tasks.conftest import run_due_jobs
 
-pytestmark = [
-    pytest.mark.parametrize("backend", ["immediate", "ours"], indirect=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.parametrize("backend", ["immediate", "ours"], indirect=True)
 
 
 @pytest.fixture

@@ -15,8 +15,6 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
 from tests.contract.django_tasks import handlers
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 MODULE = handlers.__name__
 ADD = f"{MODULE}.add"
 OURS = "django_backwave.BackWaveBackend"

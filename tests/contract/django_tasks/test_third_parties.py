@@ -26,8 +26,6 @@ from django_backwave.compat import Task, TaskResult, task_backends, task_enqueue
 from django_backwave.models import Job
 from tests.contract.django_tasks.conftest import FUNCTIONS, run_due_jobs
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 
 @pytest.mark.django_db(transaction=True)
 def test_a_scheduler_enqueues_from_threads_of_its_own(backwave_backend, define_task):

@@ -15,11 +15,7 @@ from tests.contrib.celery.support import wait_for_result, worker
 from tests.support.processes import read_journal, wait_until
 from tests.worker.support import end_lease, wait_for_state
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 BATCHED = ("-c", "1", "-I", "tests.features.runners.force_one_batch")
 
@@ -84,7 +80,6 @@ def test_a_killed_worker_loses_one_task_of_a_slot_and_starts_none_twice(tasks, t
     assert start_counts(tasks) == {f"task {name}": 1 for name in "abcdef"}
 
 
-@pytest.mark.extra
 def test_task_that_kills_its_runner_does_not_fail_the_next_task(tasks, tmp_path):
     with worker_with_batch(tasks, tmp_path, tasks.dies.s("task a"), tasks.note.s("task b")) as (
         _,
@@ -94,7 +89,7 @@ def test_task_that_kills_its_runner_does_not_fail_the_next_task(tasks, tmp_path)
         assert isinstance(wait_for_result(first), WorkerLostError)
 
 
-@pytest.mark.parametrize("is_revoked", [False, pytest.param(True, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("is_revoked", [False, True])
 def test_the_task_behind_a_slow_one_is_handed_back_as_not_started(tasks, tmp_path, is_revoked):
     with worker_with_batch(tasks, tmp_path, tasks.sleeps.s("task a"), tasks.note.s("task b")) as (
         process,

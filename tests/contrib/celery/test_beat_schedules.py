@@ -18,7 +18,7 @@ from django_backwave.testing import run_jobs
 from tests.admin.conftest import admin_url, staff_client
 from tests.features.schedules.support import HOUR, declare_task_schedule, run_schedulers_for, start_scheduler
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture

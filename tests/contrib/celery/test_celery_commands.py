@@ -16,7 +16,11 @@ from tests.support.postgres_server import PostgresServer
 from tests.support.processes import Process, wait_until
 from tests.worker.database_servers import alias_on, query_column, server_environment
 
-pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 
 @contextmanager
@@ -80,7 +84,6 @@ def test_beat_loses_no_task_when_its_connection_is_cut(tasks, tmp_path):
         ([], {"BACKWAVE_TEST_BEAT": "1"}, "would send each task twice"),
     ],
 )
-@pytest.mark.not_on("postgres", "mysql")
 def test_misconfigured_beat_exits_even_with_celery_skip_checks(tasks, tmp_path, flags, variables, words):
     with celery(*flags, "beat", "-s", str(tmp_path / "beat"), CELERY_SKIP_CHECKS="1", **variables) as beat:
         assert beat.wait() != 0

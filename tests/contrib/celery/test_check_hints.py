@@ -10,8 +10,6 @@ from kombu.common import Broadcast
 
 from django_backwave.checks import celery_app
 
-pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
-
 OLD_BROKER, OLD_BACKEND = "amqp://rabbit", "rpc://"
 
 

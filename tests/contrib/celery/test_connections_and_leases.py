@@ -15,7 +15,7 @@ from tests.support.databases import child_environment
 from tests.support.processes import read_journal, wait_until
 from tests.worker.database_servers import query_column
 
-pytestmark = [pytest.mark.process, pytest.mark.rest, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 def wait_past_task_start(tasks, *sent, seconds):
@@ -52,7 +52,6 @@ def test_late_first_query_reconnects_if_the_server_closed_the_connection(tasks):
         assert wait_for_result(sent) == 7
 
 
-@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_a_transaction_may_outlast_the_worker_s_lease_on_sqlite(tasks):
     with worker("-c", "2", "--lease", "2"):
@@ -108,8 +107,6 @@ assert MigrationRecorder.Migration.objects.filter(app="django_backwave", name="0
 """
 
 
-@pytest.mark.slow
-@pytest.mark.extra_on("postgres", "mysql")
 def test_data_migration_that_sorts_before_ours_can_send_a_task(tasks, tmp_path):
     is_file = connection.vendor == "sqlite"
     name = str(tmp_path / "db") if is_file else f"{connection.settings_dict['NAME']}_unmigrated"

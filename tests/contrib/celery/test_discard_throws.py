@@ -9,7 +9,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.support.processes import run_command
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 ENABLED = {"CELERY_DISCARD_THROWS": True}
 
@@ -44,7 +44,7 @@ def test_a_discarded_task_runs_again_after_a_requeue(tasks, settings):
     assert Job.objects.values_list("attempt", "cause").get() == (2, "discarded: KeyError: 'no such order'")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_a_task_that_is_discarded_in_a_runner_keeps_its_failure(tasks):
     assert not Job.objects.exists()

@@ -14,7 +14,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.support.processes import read_journal
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def run_and_get_outcomes():

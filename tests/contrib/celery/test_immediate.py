@@ -8,7 +8,7 @@ from kombu.exceptions import OperationalError
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs_immediately
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def test_delay_runs_the_task_when_the_transaction_ends(tasks):

@@ -4,11 +4,7 @@ import pytest
 
 from tests.contrib.celery.support import wait_for_result, worker
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 TASKS = {"BACKWAVE_TEST_MODULES": "tests.worker.leftovers.celery_tasks"}
 

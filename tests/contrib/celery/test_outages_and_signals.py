@@ -20,8 +20,6 @@ from tests.worker.project import Project, wait_for_exit_code
 
 pytestmark = [pytest.mark.django_db(transaction=True)]
 
-EXTRA = pytest.mark.extra
-
 
 @pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.parametrize(
@@ -40,11 +38,11 @@ def test_only_a_task_that_cannot_run_again_has_a_longer_lease(
     assert leases == {"add": expected, "elsewhere": expected, "dies_late": None, "dies_atomic": None}
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(
     ("fault", "lease", "seconds"),
-    [("cut", 2, 6), pytest.param("cut", 60, 75, marks=EXTRA), pytest.param("hold", 60, 75, marks=EXTRA)],
+    [("cut", 2, 6), ("cut", 60, 75), ("hold", 60, 75)],
 )
 def test_running_tasks_outlast_an_outage_and_succeed_once(tasks, fault, lease, seconds):
     long, short, chained = (uuid4().hex for _ in range(3))
@@ -68,15 +66,15 @@ def test_running_tasks_outlast_an_outage_and_succeed_once(tasks, fault, lease, s
     assert [noted[each] for each in (long, short, chained, "follows")] == [1] * 4
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     "form",
     [
         pytest.param([], id="alone"),
-        pytest.param(["--processes", "2"], id="supervised", marks=EXTRA),
-        pytest.param(["--with", "sleep 600", "-P", "threads"], id="with, in threads", marks=EXTRA),
-        pytest.param(["--pool-start-method", "spawn"], id="fresh runners", marks=EXTRA),
+        pytest.param(["--processes", "2"], id="supervised"),
+        pytest.param(["--with", "sleep 600", "-P", "threads"], id="with, in threads"),
+        pytest.param(["--pool-start-method", "spawn"], id="fresh runners"),
     ],
 )
 def test_running_task_survives_signals_sent_to_all_worker_processes(tasks, tmp_path, form):
@@ -105,7 +103,7 @@ def test_running_task_survives_signals_sent_to_all_worker_processes(tasks, tmp_p
     assert (sent.result, Job.objects.get().state) == (f"{name} ended", JobState.SUCCEEDED)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_acks_late_task_runs_again_if_shutdown_kills_its_subprocess(tasks, tmp_path):
     with worker("-c", "1") as process:

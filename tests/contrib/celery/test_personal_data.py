@@ -10,7 +10,7 @@ from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize("options", [{}, {"compression": "gzip"}, {"serializer": "pickle"}], ids=str)

@@ -20,7 +20,7 @@ from tests.monitoring.why.support import register_live_worker
 from tests.support.processes import read_journal, wait_until
 from tests.worker.support import end_lease
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def start_first_task(*, silent_for):
@@ -82,10 +82,8 @@ def test_revoke_succeeds_during_a_result_backend_outage(tasks, caplog):
     assert "action=result_not_stored" in caplog.text
 
 
-@pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_another_worker_reports_a_revoke_that_came_right_after_the_kill(tasks):
     with worker("-c", "1") as process:
         sent = tasks.sleeps.delay("once")

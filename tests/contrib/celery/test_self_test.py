@@ -16,7 +16,7 @@ from django.core.management import CommandError, call_command
 from django_backwave.contrib.celery import private_api, project, self_test
 from tests.support.databases import child_environment
 
-pytestmark = pytest.mark.rest  # without a database, so that any query fails
+# No test here has the database, so that any query fails.
 
 
 @pytest.fixture(autouse=True)
@@ -127,7 +127,7 @@ sentry_sdk.flush()
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_sentry_gets_neither_an_event_nor_a_span():
     ran = subprocess.run(

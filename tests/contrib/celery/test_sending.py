@@ -32,8 +32,7 @@ from tests.store.cursors import claim_and_run, trace_inserts
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
-    pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
+    pytest.mark.repeat_on("postgres"),
 ]
 
 servers = pytest.mark.only_on("postgres", "mysql")

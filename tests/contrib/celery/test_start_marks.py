@@ -12,6 +12,8 @@ from tests.store.postgres.support import INSERT_MANY_JOBS, prepared_statements
 from tests.store.races import needs_row_locks, run_behind_transaction
 from tests.support.factories import WORKER, claimed_job, job_with_expired_lease, second_connection
 
+pytestmark = pytest.mark.repeat_on("postgres", "mysql")
+
 committing = pytest.mark.django_db(transaction=True)
 
 

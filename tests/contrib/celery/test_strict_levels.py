@@ -14,11 +14,7 @@ from django_backwave.testing import run_jobs
 from tests.store.isolation_levels import set_session_level
 from tests.support.factories import second_connection
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.only_on("postgres", "mysql"),
-    pytest.mark.django_db(transaction=True),
-]
+pytestmark = [pytest.mark.only_on("postgres", "mysql"), pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture(autouse=True)

@@ -24,9 +24,9 @@ from django_backwave.store.settle.settle import settle
 from django_backwave.testing import run_jobs
 from tests.store.races import has_lock_waiters, needs_row_locks
 from tests.support.processes import read_journal, wait_until
-from tests.support.report import NEEDS_NEW_CELERY
+from tests.support.skips import NEEDS_NEW_CELERY
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def run_and_get_outcomes(**span):

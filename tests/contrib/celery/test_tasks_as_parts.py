@@ -6,7 +6,7 @@ from django_backwave.exceptions import InvalidJob
 from tests.features.steps.parts.support import square
 from tests.features.steps.support import plain_workflow  # noqa: F401
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 FORMS = {"result": lambda result: result, "list": lambda result: [result], "id": lambda result: result.id}
 

@@ -8,8 +8,6 @@ from django_backwave.testing import run_jobs, virtual_clock
 from tests.kept.upgrades import DUMP_TIMES, load_and_migrate
 from tests.store.migrate.releases import RELEASES
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)

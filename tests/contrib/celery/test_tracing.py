@@ -19,10 +19,8 @@ from tests.support import processes
 from tests.support.factories import ready_job
 from tests.worker.support import reload_job
 
-pytestmark = [pytest.mark.rest, pytest.mark.not_on("postgres", "mysql")]
 
-
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_sentry_has_one_event_for_each_task_that_fails_unexpectedly(tasks, pool):
@@ -57,7 +55,7 @@ def test_sentry_has_one_event_for_each_task_that_fails_unexpectedly(tasks, pool)
     assert Job.objects.count() == len(jobs)  # Sentry's headers don't make a retry another job
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("celery_folder")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])

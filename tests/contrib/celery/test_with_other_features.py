@@ -24,7 +24,7 @@ from django_backwave.testing import assert_enqueued, assert_not_enqueued, enqueu
 from tests.admin.conftest import admin_url, staff_client
 from tests.monitoring.why.support import register_live_worker
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from tests.support.factories import ready_job
 from tests.support.processes import read_journal, run_command, wait_until
 from tests.worker.support import wait_for_state
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
 
 def test_solo_runs_tasks_in_the_main_thread_and_clears_their_signals(tasks):
@@ -65,7 +65,6 @@ def test_solo_goes_on_in_its_main_thread_while_a_receiver_of_a_task_hangs(tasks,
         assert wait_for_result(tasks.alarmed.delay()) == [process.pid, 0, False]
 
 
-@pytest.mark.slow
 def test_solo_exits_in_time_although_a_task_keeps_the_main_thread(tasks):
     with worker("-P", "solo", "--shutdown-timeout", "0") as process:
         tasks.sleeps.delay("stuck")

@@ -21,7 +21,7 @@ from tests.support.factories import ready_job
 from tests.worker.project import Project
 from tests.worker.support import wait_for_state
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def test_a_log_handler_can_still_fail_a_test(mail_handler):
         run_jobs(raise_errors=False)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ["ConnectionRefusedError", "RuntimeError"])
 def test_a_worker_keeps_running_after_a_dead_letter(error):
     with worker_without_mail(error=error) as process:
@@ -106,7 +106,7 @@ def test_a_worker_keeps_running_after_a_dead_letter(error):
         assert process.lines_with("outcome=succeeded")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_any_error_of_a_log_handler_leaves_a_workers_outcomes_alone():
     tasks = (handlers.gives_up_after_failed_step, handlers.gives_up_after_failed_step_in_a_runner)
     results = [task.enqueue() for task in tasks]
@@ -159,7 +159,7 @@ def test_database_error_that_is_being_logged_is_not_taken_for_the_log_handlers(m
     assert "the chat is down" in capsys.readouterr().err
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ["ConnectionRefusedError", "RuntimeError"])
 def test_a_supervisor_replaces_a_dead_worker(error):
     with worker_without_mail("--processes", "1", error=error) as process:
@@ -195,7 +195,7 @@ def greet():
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_wrapper_that_is_imported_with_the_jobs_sees_the_job_and_may_raise(tmp_path):
     project = Project(tmp_path)
     project.write("shop/jobs.py", JOBS_THAT_FORWARD_LOGS)

@@ -14,7 +14,7 @@ from tests.support import processes
 from tests.support.processes import read_journal, wait_until
 from tests.worker.support import end_lease, wait_for_renewal, wait_for_state
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 SETTINGS = {"DJANGO_SETTINGS_MODULE": "tests.features.logs.settings"}
 once = pytest.mark.only_on("sqlite")
@@ -43,8 +43,6 @@ def get_job_row(result):
     return Job.objects.get(pk=result.id)
 
 
-@pytest.mark.sample
-@pytest.mark.extra_on("postgres", "mysql")
 def test_each_kind_of_handler_gets_its_own_lines_and_no_others():
     threads = {text: handlers.says.enqueue(text) for text in ("a", "b", "😀 <b>")}
     loops = {text: handlers.says_on_the_loop.enqueue(text) for text in "cd"}
@@ -105,7 +103,6 @@ def test_the_projects_own_format_and_levels_stay():
     assert log_messages(result) == ["library a"]
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_logs_failed_setting_shows_running_attempts_and_keeps_only_failed_ones(tmp_path):
     with worker_with_job_logs("failed"):
         waiting, quick = handlers.waits.enqueue(str(tmp_path / "go")), handlers.says.enqueue("a")
@@ -119,7 +116,6 @@ def test_logs_failed_setting_shows_running_attempts_and_keeps_only_failed_ones(t
         wait_until(lambda: log_messages(waiting) == [])
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_a_runner_that_is_killed_loses_no_line():
     dead = handlers.dies_apart.using(max_attempts=1).enqueue()
     hung = handlers.hangs_apart.using(max_attempts=1, timeout=1).enqueue()

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
-
-import pytest
 
 from django_backwave.core.states import JobState
 from django_backwave.models import Attempt
@@ -19,14 +16,6 @@ RUNNER_HANDLERS = "tests.features.runners.handlers"
 
 #: How the runners of the present test start; `conftest.py` sets it.
 START_METHOD_ENVIRONMENT = {}
-
-
-def main_start_method(way: str) -> pytest.MarkDecorator:
-    """Mark a test that depends little on how runners start: the other way is left to `make test-extra`."""
-    other = pytest.param("fresh" if way == "fork" else "fork", marks=pytest.mark.extra)
-    return pytest.mark.parametrize(
-        "start_method", [way, other] if sys.platform == "linux" else ["fresh"], indirect=True
-    )
 
 
 def worker_environment(folder: Path, **more: str) -> dict[str, str]:

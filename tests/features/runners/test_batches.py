@@ -19,7 +19,6 @@ from django_backwave.models import Tag
 from tests.app.models import Entry
 from tests.features.runners.support import (
     RUNNER_HANDLERS,
-    main_start_method,
     wait_for_attempt,
     wait_for_output,
     worker,
@@ -30,10 +29,8 @@ from tests.worker.support import attempt_history, reload_job, wait_for_state
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
     pytest.mark.slow,
     pytest.mark.usefixtures("start_method"),
-    pytest.mark.extra_on("postgres", "mysql"),
 ]
 
 BATCHED = "tests.features.runners.force_one_batch"
@@ -122,7 +119,6 @@ def test_each_job_of_a_batch_has_its_own_outcome(tmp_path):
 
 
 @once
-@main_start_method("fork")
 def test_batch_is_split_at_a_threaded_job_or_a_large_payload(tmp_path):
     with batching_worker(tmp_path) as given:
         jobs = given.batch(
@@ -134,7 +130,6 @@ def test_batch_is_split_at_a_threaded_job_or_a_large_payload(tmp_path):
 
 
 @once
-@main_start_method("fork")
 def test_runner_crash_fails_only_the_running_job_of_the_batch(tmp_path):
     with batching_worker(tmp_path) as given:
         a, b, c = given.batch(a="", b="die", c="")
@@ -147,7 +142,6 @@ def test_runner_crash_fails_only_the_running_job_of_the_batch(tmp_path):
 
 
 @once
-@main_start_method("fork")
 def test_job_about_to_start_when_its_runner_crashes_is_released_without_a_failure(tmp_path):
     with batching_worker(tmp_path) as given:
         a, b, c = given.batch(a="die with the next ticket", b="", c="")
@@ -160,7 +154,6 @@ def test_job_about_to_start_when_its_runner_crashes_is_released_without_a_failur
 
 
 @once
-@main_start_method("fork")
 def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
     with batching_worker(tmp_path, BACKWAVE_TEST_BATCH_WITHIN="0.2", BACKWAVE_TEST_KILL_AFTER="0.3") as given:
         a, b, c, d, e, f = given.batch(
@@ -179,7 +172,6 @@ def test_a_time_out_and_a_cancel_hit_only_their_own_job(tmp_path):
 
 
 @once
-@main_start_method("fork")
 def test_idle_slot_takes_batched_jobs_waiting_behind_a_slow_job(tmp_path):
     with batching_worker(tmp_path, slots=2) as given:
         given.hold("one")
@@ -196,7 +188,6 @@ def test_idle_slot_takes_batched_jobs_waiting_behind_a_slow_job(tmp_path):
 
 @once
 @pytest.mark.parametrize("why", ["stop", "pause"])
-@main_start_method("fork")
 def test_unstarted_jobs_of_a_batch_are_released_on_shutdown_or_pause(tmp_path, why):
     with batching_worker(tmp_path, BACKWAVE_TEST_ANNOUNCE_EVERY="0.2") as given:
         a, b, *followers = given.batch(a="", b="wait", c="", d="")

@@ -22,7 +22,7 @@ from django_backwave.testing import run_jobs
 from django_backwave.worker import clock
 from tests.support.factories import claimed_job
 
-pytestmark = pytest.mark.rest
+pytestmark = pytest.mark.repeat_on("postgres", "mysql")
 
 
 @job(process=True, max_memory=1)

@@ -19,11 +19,11 @@ def sees():
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("sqlite")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")
-@pytest.mark.parametrize("flag", ["--processes=1", pytest.param("--reload", marks=pytest.mark.extra)])
+@pytest.mark.parametrize("flag", ["--processes=1", "--reload"])
 def test_child_processes_start_with_the_environment_from_before_settings_changed_it(tmp_path, flag):
     (tmp_path / "deploy").write_text(SEES)
     given = support.worker_environment(

@@ -13,7 +13,7 @@ from django_backwave.system import posix_subprocesses as programs
 from django_backwave.worker import clock
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.rest, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has it")
 
 
 def wait_for_kernel_ticks() -> None:

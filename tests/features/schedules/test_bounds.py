@@ -28,7 +28,6 @@ from tests.monitoring.why.support import register_live_worker
 pytestmark = [
     pytest.mark.django_db,
     pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
     pytest.mark.filterwarnings("error::django_backwave.exceptions.LikelyMistake"),
 ]
 

@@ -10,9 +10,6 @@ import pytest
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.features.schedules.crontab import parse_rule
 
-pytestmark = pytest.mark.rest
-
-
 DAYS, MONTHS = list(calendar.day_name), list(calendar.month_name)
 NTH = ["first", "second", "third", "fourth", "fifth"]
 
@@ -100,7 +97,7 @@ def random_cron_field(draw, low, high, *special):
     return ",".join(term() for _ in range(draw.choice([1, 1, 2, 3]))) if draw.random() < 0.75 else "*"
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extra) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_explain_matches_the_actual_occurrences_of_random_rules(seed):
     draw, read = random.Random(seed), 0
     fields = [

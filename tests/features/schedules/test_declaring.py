@@ -14,7 +14,7 @@ from tests.features.schedules.handlers import daily, tick, unkeyable
 from tests.features.schedules.support import declare_task_schedule
 from tests.support.factories import NOW
 
-pytestmark = [pytest.mark.usefixtures("clock"), pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.usefixtures("clock")
 
 
 @pytest.fixture

@@ -20,11 +20,7 @@ from tests.features.schedules.support import (
     start_scheduler,
 )
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 @pytest.mark.parametrize("deleted", [["code:tick"], ["code:tick", "code:other"]], ids=["one", "all"])

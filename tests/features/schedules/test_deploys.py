@@ -17,12 +17,7 @@ from tests.monitoring.support import add_to_tally
 from tests.monitoring.why.support import register_live_worker
 from tests.support.commands import call_backwave_command
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 MINUTE = timedelta(minutes=1)
 

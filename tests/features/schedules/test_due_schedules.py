@@ -31,12 +31,7 @@ from tests.features.schedules.support import (
 )
 from tests.support.factories import NOW, second_connection
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def test_changing_the_rule_still_enqueues_the_old_rules_overdue_occurrence(clock):
@@ -269,7 +264,7 @@ class Killed(BaseException):
     pass
 
 
-@pytest.mark.extra
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")
 @pytest.mark.django_db(transaction=True)
 def test_each_occurrence_is_enqueued_once_over_a_year_of_dst_kills_and_clock_changes(clock):

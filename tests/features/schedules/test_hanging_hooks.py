@@ -28,12 +28,7 @@ from tests.features.schedules.support import (
     start_scheduler,
 )
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 meanwhile = []
 

@@ -18,7 +18,7 @@ from tests.features.schedules.support import (
     start_scheduler,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 WEEK = 7 * DAY
 FRACTION = timedelta(microseconds=123)

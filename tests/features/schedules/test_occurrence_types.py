@@ -14,11 +14,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
 from tests.features.schedules.support import DAY, declare_task_schedule, poll_schedules, start_scheduler
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 BERLIN = ZoneInfo("Europe/Berlin")
 received = []

@@ -10,11 +10,7 @@ from django_backwave.models import Job, Schedule
 from tests.features.schedules.handlers import daily, tick
 from tests.features.schedules.support import DAY, declare_task_schedule, run_schedulers_for, start_scheduler
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def store_without_refusals(*args, **options):

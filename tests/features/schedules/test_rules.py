@@ -45,11 +45,11 @@ def test_cron_times_are_correct_across_dst_transitions(when, start, expected):
     [
         ("Europe/Berlin", "2027-03-28"),
         ("Europe/Berlin", "2027-10-31"),
-        pytest.param("America/New_York", "2027-11-07", marks=pytest.mark.extra),
+        ("America/New_York", "2027-11-07"),
         ("Australia/Lord_Howe", "2027-04-04"),
-        pytest.param("Australia/Lord_Howe", "2027-10-03", marks=pytest.mark.extra),
+        ("Australia/Lord_Howe", "2027-10-03"),
         ("Africa/Cairo", "2024-04-26"),
-        pytest.param("Africa/Cairo", "2024-11-01", marks=pytest.mark.extra),
+        ("Africa/Cairo", "2024-11-01"),
         ("Pacific/Apia", "2011-12-30"),
     ],
 )

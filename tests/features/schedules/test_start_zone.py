@@ -18,11 +18,7 @@ from tests.features.schedules.support import (
     start_scheduler,
 )
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 #: Berlin's clocks go forward on 29 March.
 NINE_IN_BERLIN = datetime(2026, 3, 16, 9, tzinfo=ZoneInfo("Europe/Berlin"))

@@ -25,7 +25,11 @@ from tests.features.schedules.support import (
 from tests.store.races import run_concurrently
 from tests.support.factories import NOW
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 
 def put_schedule(when="@hourly", task=tick, **options):
@@ -113,13 +117,11 @@ def test_concurrent_puts_create_the_schedule_once():
         (tick.using(priority=3), "changed priority"),
     ],
 )
-@pytest.mark.extra_on("postgres", "mysql")
 def test_only_registered_jobs_can_be_stored(task, said):
     with pytest.raises(InvalidSchedule, match=said):
         put_schedule(task=task)
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_the_packages_own_jobs_cannot_be_stored():
     with mock.patch.object(tick.func, "__module__", "django_backwave.x"), pytest.raises(InvalidSchedule):
         put_schedule()
@@ -147,7 +149,6 @@ def test_arguments_that_no_longer_fit_make_an_unroutable_job(clock):
 
 
 @pytest.mark.parametrize("define", [declare_schedule, put_schedule])
-@pytest.mark.extra_on("mysql")
 def test_override_survives_a_deploy_and_take_back_does_not_catch_up(clock, define):
     define("0 * * * *", catch_up=9)
     old = start_scheduler()
@@ -206,7 +207,6 @@ def test_upcoming_gives_local_times():
         schedules.upcoming("@daily", count=10**9)
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_runs_only_the_named_ones(clock):
     declare_task_schedule(daily, "0 12 * * *", occurrence="day:%F")
     declare_schedule()
@@ -218,7 +218,6 @@ def test_run_schedules_runs_only_the_named_ones(clock):
     assert (Job.objects.count(), clock.now) == (3, NOW + 3 * DAY)
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_can_run_the_jobs_on_the_way():
     put_schedule(overlap=False)
 
@@ -229,7 +228,6 @@ def test_run_schedules_can_run_the_jobs_on_the_way():
     assert len(run_schedules("tick", until=5 * HOUR)) == 1
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_run_schedules_raises_what_a_worker_would_log():
     with pytest.raises(InvalidArguments, match="LookupError"):
         run_schedules(declare_task_schedule(unkeyable, "@hourly"), until=DAY)

@@ -84,7 +84,7 @@ def _editable_workflow(replay):
         object.__setattr__(task, name, value)
 
 
-@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.rest)], ids=["straight", "replayed"])
+@pytest.fixture(params=[False, True], ids=["straight", "replayed"])
 def workflow(request, db, clock):
     yield from _editable_workflow(request.param)
 

@@ -5,7 +5,7 @@ import pytest
 from django_backwave import job, send_event
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @job(takes_context=True, steps=["paid", "approved", "withdrawn"])

@@ -21,7 +21,7 @@ from tests.features.steps.support import DAY, STEP_NAMES, create_entry, entry_ke
 from tests.store.races import has_lock_waiters
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 class Declined(ValueError):

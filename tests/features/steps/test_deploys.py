@@ -12,9 +12,6 @@ from tests.features.steps.support import DAY, STEP_NAMES, flow
 from tests.support.commands import call_backwave_command
 from tests.support.factories import NOW
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
-
 MINUTE = timedelta(minutes=1)
 
 

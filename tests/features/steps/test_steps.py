@@ -21,9 +21,6 @@ from django_backwave.testing import run_jobs
 from tests.features.steps.support import DAY, create_entry, entry_keys, flow
 from tests.support.factories import NOW
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
-
 HOUR = timedelta(hours=1)
 
 

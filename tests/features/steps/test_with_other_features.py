@@ -15,9 +15,6 @@ from tests.admin.conftest import staff_client
 from tests.features.steps.support import DAY, flow
 from tests.support.factories import NOW
 
-pytestmark = pytest.mark.rest
-
-
 HOUR = timedelta(hours=1)
 
 
@@ -45,7 +42,6 @@ def test_a_requeue_tries_the_failed_step_again_and_no_earlier_one(workflow):
 
 
 @pytest.mark.parametrize("refund", [None, Snooze(60), SystemExit(1)], ids=["done", "polling", "cut off"])
-@pytest.mark.extra_on("postgres", "mysql")
 def test_requeue_does_not_retry_a_failed_step_once_its_compensation_has_started(workflow, refund):
     def code(context):
         try:
@@ -62,7 +58,6 @@ def test_requeue_does_not_retry_a_failed_step_once_its_compensation_has_started(
     assert (workflow.calls["ship"], workflow.marks()[0]) == (1, ("/ship", "failed"))
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_requeue_restarts_a_receive_timeout_even_if_a_step_was_added_before_it(workflow):
     workflow.start(receiver)
     workflow.deploy(lambda context: [context.step("mail", int), receiver(context)])
@@ -76,7 +71,6 @@ def test_requeue_restarts_a_receive_timeout_even_if_a_step_was_added_before_it(w
     assert (workflow.end[0], workflow.row.due_at) == ("ready", NOW + 2 * DAY)
 
 
-@pytest.mark.extra_on("mysql")
 def test_a_cancel_stops_a_waiting_job_at_once_and_a_requeue_goes_on_from_there(workflow):
     def code(context):
         context.step("charge", workflow.does("charge"))
@@ -95,7 +89,6 @@ def test_a_cancel_stops_a_waiting_job_at_once_and_a_requeue_goes_on_from_there(w
 
 
 @pytest.mark.parametrize(("stop", "outcome"), [("cancel", "cancelled"), ("timeout", "timed_out")])
-@pytest.mark.extra_on("postgres", "mysql")
 def test_no_step_starts_after_a_request_to_stop(plain_workflow, clock, stop, outcome):
     def slow():
         if stop == "cancel":
@@ -134,7 +127,6 @@ def test_reschedule_extends_a_receive_timeout_but_never_shortens_it(workflow):
     assert workflow.marks() == [("/approved", "open")]
 
 
-@pytest.mark.extra_on("mysql")
 def test_run_now_wakes_many_sleepers(plain_workflow):
     plain_workflow.deploy(sleeper)
     ids = [each.id for each in enqueue_many(flow, [((), {})] * 30)]
@@ -145,7 +137,6 @@ def test_run_now_wakes_many_sleepers(plain_workflow):
     assert [each.outcome for each in plain_workflow.run()] == ["succeeded"] * 30
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_run_again_repeats_steps_with_new_idempotency_keys(workflow):
     keys = []
     workflow.start(
@@ -158,7 +149,6 @@ def test_run_again_repeats_steps_with_new_idempotency_keys(workflow):
     assert len(set(keys)) == 2
 
 
-@pytest.mark.extra_on("mysql")
 def test_a_waiting_job_keeps_its_key_and_its_children(workflow):
     workflow.start(sleeper, key="k", unique_for="unfinished")
     child = flow.using(after=workflow.result).enqueue()
@@ -197,7 +187,6 @@ def test_job_waiting_for_an_event_releases_its_concurrency_limit_and_can_be_woke
         ),
     ],
 )
-@pytest.mark.extra_on("postgres", "mysql")
 def test_why_reports_the_sleep_or_event_that_the_job_waits_for(plain_workflow, code, said, values):
     plain_workflow.start(code)
 
@@ -207,7 +196,6 @@ def test_why_reports_the_sleep_or_event_that_the_job_waits_for(plain_workflow, c
     assert reason.values == values | {"seconds": 86400}
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_why_does_not_report_waiting_for_an_event_that_was_already_sent(
     plain_workflow, django_capture_on_commit_callbacks
 ):
@@ -236,7 +224,6 @@ def run_sample_workflow(workflow):
     send_event(workflow.result, "mail", "secret mail" + "x" * 300)
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_admin_shows_the_step_timeline_and_hides_results_without_permission(plain_workflow, superuser):
     run_sample_workflow(plain_workflow)
 
@@ -255,7 +242,6 @@ def test_admin_shows_the_step_timeline_and_hides_results_without_permission(plai
     assert "waits in the step approved" in superuser.get(reverse("admin:django_backwave_job_changelist")).text
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_the_suffix_of_a_wait_is_shown_only_to_who_may_see_payloads(plain_workflow, superuser):
     plain_workflow.start(lambda context: context.sleep("pause:ana@example.com", DAY))
     pages = reverse("admin:django_backwave_job_changelist"), job_admin_url("change", plain_workflow)
@@ -271,7 +257,6 @@ def send_event_from_admin(browser, workflow, **form):
     return [str(each) for each in get_messages(response.wsgi_request)][-1]
 
 
-@pytest.mark.extra_on("mysql")
 def test_admin_send_event_validates_input_and_ignores_a_double_submit(plain_workflow, superuser):
     run_sample_workflow(plain_workflow)
     assert "Send event" in superuser.get(job_admin_url("change", plain_workflow)).text
@@ -291,7 +276,6 @@ def test_admin_send_event_validates_input_and_ignores_a_double_submit(plain_work
     assert list(Action.objects.values_list("verb", "result")) == [("send_event", "approved")]
 
 
-@pytest.mark.extra_on("mysql")
 def test_admin_offers_each_event_of_receive_any_and_sends_only_one(plain_workflow, superuser):
     plain_workflow.start(lambda context: list(context.receive_any("approved", "refund", timeout=DAY)))
     page = superuser.get(job_admin_url("change", plain_workflow)).text
@@ -305,7 +289,6 @@ def test_admin_offers_each_event_of_receive_any_and_sends_only_one(plain_workflo
     assert plain_workflow.end == ("succeeded", ["refund", None])
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_sending_needs_the_permission_to_operate(plain_workflow):
     plain_workflow.start(receiver)
 

@@ -29,16 +29,12 @@ from tests.support.processes import read_journal, wait_until
 from tests.worker import support
 from tests.worker.support import attempt_history, reload_job, wait_for_state
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("sqlite", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 KINDS = ["ledger_in_thread", "ledger_in_coroutine", "ledger_in_process"]
 
 
-@pytest.mark.parametrize("handler", [pytest.param(KINDS[1], marks=pytest.mark.extra), KINDS[2]])
+@pytest.mark.parametrize("handler", [KINDS[1], KINDS[2]])
 def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path, handler):
     crash_at_each_checkpoint(tmp_path, handler)
 
@@ -49,13 +45,11 @@ def test_four_crashes_repeat_no_finished_step_and_no_atomic_write(tmp_path, hand
     [
         "charge",
         pytest.param("in-atomic", marks=pytest.mark.only_on("postgres", "mysql")),
-        pytest.param("after-commit", marks=pytest.mark.extra),
-        pytest.param("between", marks=pytest.mark.extra),
+        "after-commit",
+        "between",
     ],
 )
-@pytest.mark.parametrize(
-    "handler", [KINDS[0], *(pytest.param(k, marks=pytest.mark.extra) for k in KINDS[1:])]
-)
+@pytest.mark.parametrize("handler", KINDS)
 def test_a_frozen_worker_records_no_step_and_starts_no_other(tmp_path, handler, place):
     freeze_at(tmp_path, handler, place)
 
@@ -84,7 +78,7 @@ def test_at_sigterm_a_handler_finishes_its_step_and_leaves_before_the_next(tmp_p
         pytest.param(close_in_thread, False, [], "abandoned", id="alone"),
         pytest.param(close_in_thread, True, [], "released", id="obedient"),
         pytest.param(close_in_process, False, [], "released", id="killed runner"),
-        pytest.param(close_in_process, True, [], "released", id="obedient runner", marks=pytest.mark.extra),
+        pytest.param(close_in_process, True, [], "released", id="obedient runner"),
         pytest.param(close_in_coroutine, True, [], "released", id="cancelled coroutine"),
     ],
 )
@@ -156,7 +150,7 @@ def test_an_event_is_received_whenever_it_comes(tmp_path, when):
     assert (Event.objects.count(), reload_job(job).attempt) == (0, 1 if when == "before" else 2)
 
 
-@pytest.mark.parametrize("count", [30, pytest.param(500, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("count", [30, 500])
 def test_events_racing_the_start_or_timeout_of_a_receive_are_not_lost(count):
     random, sent = Random(count), {}
     with worker(), worker():
@@ -266,7 +260,7 @@ def test_in_repeatable_read_a_write_to_the_jobs_row_does_not_repeat_a_step(tmp_p
     "options",
     [
         {"server_side_binding": True},
-        pytest.param({"cursor_factory": "psycopg.Cursor"}, marks=pytest.mark.extra),
+        {"cursor_factory": "psycopg.Cursor"},
         {"pool": True},
     ],
     ids=["binding", "cursor", "pool"],

@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.browser.support import open_in_admin, screenshot_and_check_width
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 PAGE = "django_backwave/schedule/stored_3Aclicks"
 RUN_NOW = '[action$="/run_now/"] button'

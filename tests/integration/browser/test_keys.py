@@ -18,7 +18,7 @@ from tests.integration.browser.support import (
 from tests.integration.example.shop_process import RunningShop
 
 # Once is enough: the shop has a database of its own.
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
 def run_again(browser: Browser) -> None:

@@ -15,7 +15,7 @@ from tests.integration.browser.support import (
 from tests.integration.example.shop_process import running_shop
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
 #: Returns the elements whose content is cut off, scrolls sideways or spills. `.bw-line` is cut on purpose.

@@ -10,7 +10,7 @@ from tests.integration.browser.support import (
     wait_for_state,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 PAGE = "django_backwave/limit/gateway/change/"
 

@@ -13,7 +13,7 @@ from tests.integration.browser.support import (
     wait_for_state,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
 @pytest.fixture
@@ -209,7 +209,6 @@ def test_discarding_a_dead_letter_cancels_its_child_and_clears_the_overview(brow
     assert not browser.all("[data-word=given-up], [data-word=held]")
 
 
-@pytest.mark.extra
 def test_a_job_in_the_queue_without_a_worker_runs_once_it_is_moved(browser, shop):
     order = place_order(browser, shop, "#misroute")
     open_in_admin(browser, shop, "django_backwave/")

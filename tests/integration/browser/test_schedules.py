@@ -5,7 +5,7 @@ from selenium.webdriver.common.keys import Keys
 
 from tests.integration.browser.support import open_in_admin, screenshot_and_check_width
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
 def fill_and_submit_form(browser, **fields):

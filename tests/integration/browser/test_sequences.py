@@ -4,7 +4,7 @@ import pytest
 
 from tests.integration.browser.support import open_in_admin, screenshot_and_check_width
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 STUCK = """
 from django.utils import timezone

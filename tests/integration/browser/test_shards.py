@@ -6,16 +6,16 @@ from django_backwave.admin.common.databases import MAX_EXPANDED_LINKS
 from tests.integration.browser import contrast
 from tests.integration.browser.support import open_in_admin
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
 @pytest.mark.parametrize(
     ("theme", "shards"),
     [
         ("", MAX_EXPANDED_LINKS),  # with the main admin, the fewest whose links are folded away
-        pytest.param("unfold", MAX_EXPANDED_LINKS, marks=pytest.mark.extra),
-        pytest.param("jazzmin", MAX_EXPANDED_LINKS, marks=pytest.mark.extra),
-        pytest.param("", 50, marks=pytest.mark.extra),
+        ("unfold", MAX_EXPANDED_LINKS),
+        ("jazzmin", MAX_EXPANDED_LINKS),
+        ("", 50),
     ],
 )
 def test_operator_can_switch_between_shard_sites_and_log_out(browser, shop, theme, shards):

@@ -22,7 +22,7 @@ from tests.integration.browser.support import (
 from tests.integration.example.shop_process import RunningShop
 
 # Once is enough: the shop has a database of its own.
-pytestmark = [pytest.mark.extra, pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
 def set_reload_marker(browser: Browser) -> None:

@@ -10,7 +10,7 @@ from selenium.webdriver.support.select import Select
 from tests.integration.browser import contrast
 from tests.integration.browser.support import open_in_admin
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 #: WCAG asks no contrast of disabled fields, which Grappelli makes pale.
 FIELDS = ":is(.bw-job, .bw-typed) :is(input:not([type=checkbox], :disabled), select, textarea)"
@@ -32,7 +32,7 @@ def create_sample_incidents(shop):
 
 @pytest.fixture(
     scope="module",
-    params=["django", *(pytest.param(each, marks=pytest.mark.extra) for each in [*THEMES, "grappelli"])],
+    params=["django", *THEMES, "grappelli"],
 )
 def theme(request):
     return request.param
@@ -170,7 +170,6 @@ def assert_readable(browser, theme):
         assert contrast.low_contrast_borders(browser, FIELDS) == []
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize("page", PAGES)
 def test_each_page_can_be_read_in_the_dark_and_on_a_phone(browser, open_admin_page, theme, page):
     address, *links = PAGES[page]

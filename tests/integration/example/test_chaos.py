@@ -11,17 +11,11 @@ import pytest
 
 from tests.integration.example.commands import run_python
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.process,
-    pytest.mark.only_on("sqlite", "postgres"),
-    pytest.mark.extra_on("postgres"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 ORDERS, HITS = 40, 2
 
 
-@pytest.mark.extra
 def test_ledger_is_exact_with_atomic_jobs_and_has_duplicates_without() -> None:
     done = run_python("example_project/manage.py", "chaos", "--orders", str(ORDERS), "--hits", str(HITS))
 

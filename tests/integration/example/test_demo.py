@@ -9,12 +9,7 @@ import pytest
 
 from tests.integration.example.commands import run_python
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.process,
-    pytest.mark.only_on("sqlite", "postgres"),
-    pytest.mark.not_on("postgres"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 
 def find_table_row(output: str, start: str) -> str:
@@ -99,7 +94,6 @@ with isolated_environment():
 """
 
 
-@pytest.mark.extra
 @pytest.mark.only_on("sqlite")  # they are additions
 @pytest.mark.parametrize("fault", FAULTS)
 def test_demo_summary_detects_each_injected_fault(fault: str) -> None:

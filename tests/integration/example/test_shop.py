@@ -19,10 +19,9 @@ from tests.integration.example.shop_process import (
 from tests.support.ports import free_port
 from tests.support.processes import is_alive, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 
-@pytest.mark.extra
 def test_shop_stops_cleanly_on_ctrl_c_and_can_restart(tmp_path: Path) -> None:
     folder = tmp_path / "a new folder, 100 %"
 

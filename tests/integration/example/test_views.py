@@ -13,11 +13,7 @@ import pytest
 from tests.integration.example.shop_process import ROOT, shop_environment
 from tests.support.databases import SERVER_URLS, chosen_database
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.only_on("sqlite", "postgres"),
-    pytest.mark.extra_on("postgres"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 
 def test_view_tests_pass_under_the_shops_own_settings(tmp_path: Path) -> None:

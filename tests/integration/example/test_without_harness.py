@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.example.shop_process import ROOT, SHOP, shop_environment
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite")]
 
 PLACE_ORDER = """
 from django.core.management import call_command

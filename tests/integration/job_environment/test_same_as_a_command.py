@@ -8,14 +8,13 @@ from django.db import connection
 
 from tests.integration.job_environment.known_differences import is_known_difference
 from tests.support.factories import ready_job
-from tests.support.report import NEEDS_LINUX
 from tests.worker.project import FILES, Project, wait_for_exit_code
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.slow,
     pytest.mark.django_db(transaction=True),
-    pytest.mark.skipif(sys.platform != "linux", reason=NEEDS_LINUX),
-    pytest.mark.extra_on("sqlite", "mysql"),
+    pytest.mark.skipif(sys.platform != "linux", reason="needs Linux"),
+    pytest.mark.repeat_on("postgres"),
 ]
 
 SETTINGS = """

@@ -12,7 +12,7 @@ from tests.docs.code_blocks import ROOT
 STRICT = ("-W", "error", "-W", "ignore:unclosed database:ResourceWarning")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_correct_project_gets_no_warnings_from_worker_checks_or_doctor(tmp_path):
     own = {

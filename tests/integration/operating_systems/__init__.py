@@ -1,7 +1,7 @@
 """Real workers in a small project, used as a developer does, on whichever system runs these tests.
 
-`pytest tests/integration/operating_systems` runs them, with the `pytest.ini` of this folder; they are in no
-part of `tests/support/suite_parts.py`. `make test-windows` runs them under Wine, with the Windows build of
+`pytest tests/integration/operating_systems` runs them, with the `pytest.ini` of this folder; a plain
+`pytest` leaves them out. `make test-windows` runs them under Wine, with the Windows build of
 Python. It needs Wine, and micromamba to install that Python; its first run puts 1 GB into `.venv/wine`. `make
 check` also runs the type checker with Windows as its platform.
 

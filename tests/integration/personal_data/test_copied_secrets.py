@@ -11,7 +11,7 @@ from tests.admin.forms import submit_enqueue_form
 from tests.integration.personal_data.support import MARKER
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from django_backwave.monitoring.reads.workflow import Workflow
 from django_backwave.operations import DeleteResult
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 @job

@@ -12,7 +12,7 @@ from django_backwave.monitoring.doctor.diagnosis import run_all_checks
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, NEW_KEY, OLD_KEY, use_keys
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 EVERYTHING = "2 schedules, 3 unfinished jobs, 1 dead letter"
 

@@ -15,7 +15,7 @@ from tests.integration.personal_data.support import (
 )
 from tests.support.processes import run_command, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True)]
 
 HANDLERS = "tests.integration.personal_data.reporting_handlers"
 ENVIRONMENT = {

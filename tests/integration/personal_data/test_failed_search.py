@@ -14,7 +14,7 @@ from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 from tests.support.processes import run_command
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 MODULE = "tests.integration.personal_data.unsearchable_handlers"
 
@@ -52,7 +52,6 @@ def test_check_reports_no_error(handlers, settings, keys):
     assert [each for each in check_handlers() if each.is_serious()] == []
 
 
-@pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @with_and_without_keys

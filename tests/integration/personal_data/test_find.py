@@ -11,7 +11,7 @@ from django_backwave.operations import payload_scan
 from django_backwave.testing import run_jobs
 from tests.app.models import Account, Entry, GiftVoucher, OpenVoucher, Seat, Voucher
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def find(*values, **options):

@@ -10,7 +10,7 @@ from django_backwave.monitoring.reads.text_excerpts import PAYLOAD_CHARS
 from tests.support.commands import call_backwave_command
 from tests.support.factories import ready_job
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 SOURCE = """
     from django_backwave import Secret, job

@@ -18,7 +18,7 @@ from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import DOCS, code_blocks
 from tests.integration.personal_data.support import MARKER, columns_with_marker
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 PAGES = [DOCS / "personal-data.md", DOCS / "erasure.md", DOCS / "secrets.md"]
 FAR_FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
@@ -202,7 +202,7 @@ def test_reset_link_made_in_the_handler_is_valid(write_module, admin_user, monke
     assert default_token_generator.check_token(admin_user, send.call_args.args[1].split("/")[-2])
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_key_from_the_command_encrypts_the_token(write_module, settings, monkeypatch):
     _prompt, _python, *arguments = shlex.split(example_with("generate_key"))
     monkeypatch.setenv("JOB_KEYS", subprocess.check_output([sys.executable, *arguments], text=True).strip())

@@ -16,7 +16,7 @@ from django_backwave.models import Job, Mark
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, columns_with_marker
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture

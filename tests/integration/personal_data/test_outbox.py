@@ -11,11 +11,7 @@ from django_backwave.operations import DeleteResult
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, NEW_KEY, columns_with_marker, use_keys
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
 @pytest.fixture(autouse=True)

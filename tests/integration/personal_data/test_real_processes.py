@@ -13,7 +13,7 @@ from django_backwave.models import Job, Log
 from tests.integration.personal_data.support import MARKER, NEW_KEY, OLD_KEY, columns_with_marker
 from tests.support.processes import run_command, wait_until, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.slow
 
 PROJECT = """
 from __future__ import annotations

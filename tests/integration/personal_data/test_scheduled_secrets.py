@@ -13,7 +13,7 @@ from tests.admin.conftest import admin_url
 from tests.admin.forms import initial_form_data, preview_and_save
 from tests.integration.personal_data.support import MARKER
 
-pytestmark = [pytest.mark.django_db]
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 SOURCE = """
 from django_backwave import Secret, job

@@ -21,7 +21,7 @@ from django_backwave.models import Job, Schedule
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, run_schedules
 from tests.integration.personal_data.support import MARKER, NEW_KEY, OLD_KEY, columns_with_marker, use_keys
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 HOURLY = "0 * * * *"
 

@@ -11,7 +11,7 @@ from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, use_keys
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 HEADER = """
 from dataclasses import dataclass

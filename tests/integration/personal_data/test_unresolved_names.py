@@ -19,7 +19,7 @@ from django_backwave.exceptions import InvalidArguments, InvalidSchedule, Missin
 from django_backwave.testing import run_jobs
 from tests.integration.personal_data.support import MARKER, OLD_KEY, columns_with_marker, use_keys
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def handler_source(annotation, *, for_type_checkers="pass", header=""):

@@ -21,7 +21,7 @@ from tests.support import processes
 from tests.support.factories import ready_job
 from tests.support.processes import read_journal
 
-pytestmark = [*SHARDED, pytest.mark.only_on("postgres", "mysql"), pytest.mark.extra_on("mysql")]
+pytestmark = [*SHARDED, pytest.mark.only_on("postgres", "mysql")]
 
 LAST = ALIASES[-1]
 
@@ -31,7 +31,7 @@ def create_quarantined_job(alias, now):
     Job.objects.using(alias).filter(pk=job.pk).update(state=JobState.QUARANTINED, finished_at=job.due_at)
 
 
-@pytest.mark.parametrize("usual", [pytest.param("default", marks=pytest.mark.extra), LAST])
+@pytest.mark.parametrize("usual", [pytest.param("default", marks=pytest.mark.slow), LAST])
 def test_unreachable_shard_is_reported_once_and_its_problems_stay_open(shards, inbox, clock, settings, usual):  # noqa: F811
     settings.BACKWAVE |= {"DATABASE": usual}
 
@@ -56,7 +56,6 @@ def test_unreachable_shard_is_reported_once_and_its_problems_stay_open(shards, i
     assert (back.subject, back.text.count("\n- ")) == ("BackWave: 1 thing still needs attention", 2)
 
 
-@pytest.mark.not_on("mysql")
 def test_a_link_leads_to_the_shards_site(shards, inbox, clock, settings):  # noqa: F811
     before, settings.ROOT_URLCONF = set(all_sites), ModuleType("urls")
     settings.ROOT_URLCONF.urlpatterns = [path("jobs/", include(urls())), path("admin/", admin.site.urls)]
@@ -69,8 +68,7 @@ def test_a_link_leads_to_the_shards_site(shards, inbox, clock, settings):  # noq
     assert "https://shop.example.com/jobs/us/django_backwave/job/?state=quarantined" in digest.text
 
 
-@pytest.mark.not_on("mysql")
-@pytest.mark.process
+@pytest.mark.slow
 def test_workers_of_two_shards_send_one_mail_about_a_third(shards, mail_file):  # noqa: F811
     create_quarantined_job("asia", None)
     environment = shards.environment | alert_environment(mail_file, base="tests.integration.shards.settings")

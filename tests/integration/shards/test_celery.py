@@ -10,9 +10,9 @@ from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
 from tests.integration.shards.support import ALIASES, SHARDED
-from tests.support.report import NEEDS_NEW_CELERY
+from tests.support.skips import NEEDS_NEW_CELERY
 
-pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*SHARDED]
 
 
 @pytest.fixture

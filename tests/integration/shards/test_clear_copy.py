@@ -20,7 +20,7 @@ from tests.integration.shards.jobs import report_shard
 from tests.integration.shards.support import ALIASES, SHARDED
 from tests.support import factories
 
-pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*SHARDED]
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from django_backwave.testing import run_jobs
 from tests.integration.shards.jobs import report_shard
 from tests.integration.shards.support import ALIASES, SHARDED
 
-pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*SHARDED]
 
 
 def call_and_capture(*arguments):

@@ -8,7 +8,7 @@ from django_backwave.testing import enqueued_jobs
 from tests.integration.shards.jobs import forward_through_shards
 from tests.integration.shards.support import SHARDED
 
-pytestmark = [*SHARDED, pytest.mark.rest]
+pytestmark = [*SHARDED, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def test_find_reads_one_shard_and_delete_covers_all():

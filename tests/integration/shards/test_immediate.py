@@ -1,5 +1,6 @@
 """`run_jobs_immediately()` with shards."""
 
+import pytest
 from django.db import connections, transaction
 
 from django_backwave import on_shard
@@ -7,7 +8,7 @@ from django_backwave.testing import run_jobs_immediately
 from tests.integration.shards import jobs
 from tests.integration.shards.support import SHARDED, entry_keys
 
-pytestmark = SHARDED
+pytestmark = [*SHARDED, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def test_a_job_runs_in_its_shard_when_that_shards_transaction_ends():

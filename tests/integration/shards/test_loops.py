@@ -7,7 +7,7 @@ from django_backwave.testing import run_jobs
 from tests.app.models import Entry
 from tests.integration.shards.support import SHARDED
 
-pytestmark = [*SHARDED, pytest.mark.rest]
+pytestmark = [*SHARDED, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 @job(takes_context=True, steps=["purge"])

@@ -10,7 +10,7 @@ from django_backwave.testing import enqueued_jobs
 from tests.integration.shards.jobs import report_shard, tick
 from tests.integration.shards.support import ALIASES, SHARDED, declare_schedule
 
-pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*SHARDED]
 
 
 def enqueue_on_shards(*aliases):

@@ -11,7 +11,7 @@ from tests.integration.shards.jobs import report_shard
 from tests.integration.shards.support import ALIASES, SHARDED
 
 # A locked SQLite file can still be read.
-pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.only_on("postgres", "mysql")]
+pytestmark = [*SHARDED, pytest.mark.only_on("postgres", "mysql")]
 
 LAST = ALIASES[-1]
 

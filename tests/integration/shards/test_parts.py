@@ -8,7 +8,7 @@ from django_backwave.testing import run_jobs
 from tests.integration.shards.jobs import tick
 from tests.integration.shards.support import SHARDED
 
-pytestmark = [*SHARDED, pytest.mark.rest]
+pytestmark = [*SHARDED, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 @job(takes_context=True, steps=["tick"])

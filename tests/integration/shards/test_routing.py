@@ -59,10 +59,7 @@ from tests.integration.shards.support import (
     entry_keys,
 )
 
-pytestmark = [
-    *SHARDED,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [*SHARDED]
 
 
 def task_for_database(alias):

@@ -27,7 +27,7 @@ from tests.app.models import Entry
 from tests.integration.shards.jobs import Router, report_shard, tick
 from tests.integration.shards.support import ALIASES, SHARDED, databases_with_job, entry_keys
 
-pytestmark = [*SHARDED, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*SHARDED]
 
 
 @dataclass

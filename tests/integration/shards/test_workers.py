@@ -33,7 +33,7 @@ from tests.support.factories import claim
 from tests.support.processes import wait_until
 from tests.worker.support import UNUSED_PID, local_worker_name
 
-pytestmark = [*SHARDED, pytest.mark.process, pytest.mark.extra_on("sqlite", "mysql")]
+pytestmark = [*SHARDED, pytest.mark.slow, pytest.mark.repeat_on("postgres")]
 
 on_a_server = pytest.mark.only_on("postgres", "mysql")
 *OTHERS, LAST = ALIASES
@@ -85,7 +85,6 @@ def test_a_drain_follows_jobs_from_shard_to_shard_and_into_runners(shards):
     assert [entry_keys(alias) for alias in ALIASES] == [["hop:0"], ["hop:1"], ["hop:2"], []]
 
 
-@pytest.mark.extra
 def test_a_drain_fails_if_one_shard_has_a_job_that_got_no_runner(shards):
     result = report_shard_in_runner.using(database="eu").enqueue()
     soon = timezone.now() + timedelta(seconds=50)  # as a hand-back leaves it
@@ -171,7 +170,6 @@ def test_each_order_is_paid_once_in_its_shard(shards):
     pay_orders_under_faults(shards, each=30, away_for=4, children=1)
 
 
-@pytest.mark.extra
 def test_2000_orders_are_each_paid_once_despite_a_shard_outage(shards):
     pay_orders_under_faults(shards, each=500, away_for=20, children=2)
 
@@ -179,7 +177,7 @@ def test_2000_orders_are_each_paid_once_despite_a_shard_outage(shards):
     print(f"The longest pauses: {pauses}")
 
 
-@pytest.mark.parametrize("occurrences", [4, pytest.param(30, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("occurrences", [4, 30])
 def test_each_occurrence_makes_one_job(shards, occurrences):
     def ticks(alias):
         return [row.payload["kwargs"]["at"] for row in Job.objects.using(alias).filter(name=tick.job_name)]
@@ -197,7 +195,7 @@ def test_each_occurrence_makes_one_job(shards, occurrences):
 
 
 @on_a_server
-@pytest.mark.parametrize("how", [pytest.param("last_away", marks=pytest.mark.extra), "last_silent"])
+@pytest.mark.parametrize("how", ["last_away", "last_silent"])
 def test_supervisor_runs_without_an_unreachable_shard_and_serves_it_on_recovery(shards, how, tmp_path):
     late, alive = report_shard.using(database=LAST).enqueue(), tmp_path / "alive"
     arguments = ("--shard", f"{LAST},eu", "--heartbeat-file", str(alive))
@@ -219,7 +217,6 @@ def test_supervisor_runs_without_an_unreachable_shard_and_serves_it_on_recovery(
         assert process.wait() == 0
 
 
-@pytest.mark.extra
 @on_a_server
 def test_unresponsive_shard_blocks_no_slots_or_restarts_of_other_shards(shards):
     arguments = ("--shard", f"eu,{LAST}", "--concurrency", "2")

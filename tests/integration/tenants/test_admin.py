@@ -14,7 +14,7 @@ from django_backwave.views import monitoring
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import as_tenant, call_as_everyone, delete_tenant
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def submit_form(client, url, **changes):

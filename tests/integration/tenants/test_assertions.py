@@ -6,7 +6,11 @@ from django_backwave.testing import assert_enqueued, assert_not_enqueued
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import as_tenant
 
-pytestmark = [pytest.mark.django_db, pytest.mark.parametrize("option", ["key", "sequence"])]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.parametrize("option", ["key", "sequence"]),
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 
 def task_with(option, name):

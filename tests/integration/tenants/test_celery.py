@@ -15,7 +15,7 @@ from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import EVERYONE, active_tenant, as_tenant, call_as_everyone
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def note_tenant(**_):

@@ -11,6 +11,8 @@ from django_backwave.checks import check_tenants
 from tests.docs.code_blocks import ROOT
 from tests.support.optional_programs import require_module
 
+pytestmark = pytest.mark.repeat_on("postgres", "mysql")
+
 MODULES = [
     "test_admin.py",
     "test_assertions.py",
@@ -28,7 +30,7 @@ MODULES = [
 ]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres")
 def test_tenants_with_their_own_schemas_are_kept_apart():
     require_module("django_tenants")
@@ -39,6 +41,8 @@ def test_tenants_with_their_own_schemas_are_kept_apart():
         "pytest",
         "-q",
         "--tb=short",
+        "--repeat-all",
+        *("-m", ""),  # also the slow tests
         "-p",
         "no:cacheprovider",
         "--ds",

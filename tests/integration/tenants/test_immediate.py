@@ -7,7 +7,7 @@ from django_backwave.testing import run_jobs_immediately
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import active_tenant, as_tenant
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def test_each_job_runs_for_its_own_tenant_and_the_caller_keeps_its_tenant():

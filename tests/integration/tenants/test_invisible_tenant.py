@@ -9,11 +9,7 @@ from tests.integration.tenants import classes, jobs
 from tests.integration.tenants.support import EVERYONE, WORKER_SETTINGS, call_as_everyone, refreshed
 from tests.support.processes import run_command
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 def drain(tenants_class):

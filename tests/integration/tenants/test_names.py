@@ -20,7 +20,7 @@ from tests.integration.tenants.support import (
     refreshed,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def test_key_prevents_duplicates_only_within_its_tenant():

@@ -13,7 +13,7 @@ from tests.integration.tenants import jobs
 from tests.integration.tenants.support import as_tenant, call_as_everyone, refreshed
 from tests.support.commands import call_backwave_command
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres", "mysql")]
 
 
 def test_find_returns_a_tenants_jobs_and_without_a_tenant_all():

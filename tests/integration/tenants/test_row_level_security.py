@@ -11,7 +11,7 @@ from tests.docs.code_blocks import DOCS, code_blocks
 from tests.integration.tenants.support import WORKER_SETTINGS, call_as_everyone, refreshed
 from tests.support.processes import run_command
 
-pytestmark = [pytest.mark.process, pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
 
 
 @job

@@ -25,7 +25,7 @@ from tests.integration.tenants.support import (
     refreshed,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize("caller", [None, "globex"])

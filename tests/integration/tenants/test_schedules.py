@@ -22,7 +22,11 @@ from tests.integration.tenants.support import (
     refreshed,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
+pytestmark = [
+    pytest.mark.django_db,
+    pytest.mark.usefixtures("clock"),
+    pytest.mark.repeat_on("postgres", "mysql"),
+]
 
 
 def store_report():

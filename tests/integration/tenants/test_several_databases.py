@@ -13,7 +13,7 @@ from tests.integration.shards.support import SHARDED
 from tests.integration.tenants import jobs
 from tests.integration.tenants.support import EVERYONE, as_tenant, call_as_everyone
 
-pytestmark = [*SHARDED, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*SHARDED]
 
 
 @pytest.fixture(autouse=True)

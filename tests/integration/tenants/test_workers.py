@@ -19,7 +19,7 @@ from tests.integration.tenants.support import (
 )
 from tests.support.processes import WAIT_TIMEOUT, run_command, wait_until, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 WITH_RECEIVERS = {
     "DJANGO_SETTINGS_MODULE": WORKER_SETTINGS,
@@ -32,6 +32,7 @@ def drain(*arguments, tenants_class=classes.InContextVariable):
     return run_command("backwave_worker", "--drain", *arguments, BACKWAVE_TEST_TENANTS=path, **WITH_RECEIVERS)
 
 
+@pytest.mark.repeat_on("postgres", "mysql")
 def test_each_kind_of_handler_and_its_receivers_run_for_the_tenant():
     tasks = [
         jobs.report_tenant,
@@ -58,7 +59,6 @@ def test_each_kind_of_handler_and_its_receivers_run_for_the_tenant():
     assert follow_ups == {name: name for name in EVERYONE}
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_async_handler_sees_a_tenant_in_asgirefs_local():
     results = call_as_everyone(jobs.report_tenant_from_coroutine.enqueue)
 
@@ -67,7 +67,6 @@ def test_async_handler_sees_a_tenant_in_asgirefs_local():
     assert refreshed(results, "output") == EVERYONE, str(process)
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_next_job_does_not_inherit_a_tenant_that_a_handler_left_active():
     tasks = [
         jobs.leave_tenant_active,
@@ -82,6 +81,7 @@ def test_next_job_does_not_inherit_a_tenant_that_a_handler_left_active():
     assert refreshed(results, "return_value") == [None] * 4
 
 
+@pytest.mark.repeat_on("postgres", "mysql")
 def test_stored_schedules_run_for_their_tenants():
     call_as_everyone(schedules.put, "report", jobs.report_tenant, timedelta(seconds=1))
 
@@ -95,7 +95,6 @@ def test_stored_schedules_run_for_their_tenants():
             process.wait_for(f"signal enqueued of {done.pk} for {tenant}")
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_job_of_a_killed_worker_is_reported_and_repeated_for_its_tenant(tmp_path):
     with as_tenant("acme"):
         result = jobs.report_tenant_once_file_exists.enqueue(str(tmp_path / "go"))
@@ -111,7 +110,6 @@ def test_job_of_a_killed_worker_is_reported_and_repeated_for_its_tenant(tmp_path
         assert result.wait(WAIT_TIMEOUT) == "acme"
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_bounded_schedules_job_gets_its_tenants_part_after_a_kill_and_a_takeover(tmp_path):
     task, path = jobs.report_tenants_of_job_and_part, tmp_path / "go"
     only_time = timezone.now() - timedelta(seconds=5)

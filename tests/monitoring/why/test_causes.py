@@ -60,7 +60,7 @@ from tests.support.factories import (
     settle_reports,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @pytest.fixture(autouse=True)

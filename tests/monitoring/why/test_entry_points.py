@@ -21,7 +21,7 @@ from tests.support.factories import (
     ready_job,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 def run_why_command(*args):

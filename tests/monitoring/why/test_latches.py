@@ -14,12 +14,7 @@ from tests.monitoring.why.support import register_live_worker
 from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, start_job, sweep
 from tests.support.commands import call_backwave_command
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def reasons_and_findings(result):

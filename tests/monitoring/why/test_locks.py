@@ -20,11 +20,7 @@ from tests.support.factories import (
     second_connection,
 )
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.only_on("postgres", "mysql"),
-    pytest.mark.rest,
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
 
 
 @pytest.fixture

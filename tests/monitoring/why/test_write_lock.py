@@ -36,7 +36,7 @@ from tests.support.factories import (
 
 RESUME_REMEDY = "Resume the queue. In a shell: manage.py backwave_jobs resume --queue=default"
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
 
 @pytest.fixture(autouse=True)

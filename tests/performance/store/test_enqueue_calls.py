@@ -8,7 +8,7 @@ import pytest
 from django_backwave import enqueue_many, job
 from django_backwave.models import Job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres"), pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres")]
 
 JOBS = 1000
 MAX_CALLS_PER_JOB = 21

@@ -165,7 +165,6 @@ class TestPostgres:
         cancel([job_id], using="default", now=NOW)
         assert_uses_indexes(lambda: existing_jobs.record_final_states([job_id], using="default"), KEY, JOB)
 
-    @pytest.mark.extra
     def test_enqueue_uses_the_index_even_when_many_rows_share_its_key(self):
         """A planner that expects a match in every few rows may walk the table for the first one."""
         enqueue_one()

@@ -16,7 +16,7 @@ from tests.store.limits.support import (
 )
 from tests.support.factories import NOW
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 paced = redefined_task(export, limit=Limit("export", starts=1, per=3600, each="tenant:{tenant}"))
 
@@ -27,7 +27,7 @@ def exhaust_rate_limits(names):
     models.Limit.objects.bulk_create(rows)
 
 
-@pytest.mark.parametrize("few", [150, pytest.param(1000, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("few", [150, pytest.param(1000, marks=pytest.mark.slow)])
 def test_ten_times_more_rate_limited_tenants_less_than_double_the_queries(few):
     hand, costs = non_draining_worker([paced]), []
     for names in (range(few), range(few, 10 * few)):

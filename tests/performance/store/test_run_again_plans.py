@@ -15,12 +15,7 @@ from django_backwave.store.reads import generations
 from tests.support.bulk_jobs import JOB_TABLE, filled_job_table
 from tests.support.query_plans import capture_statements
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.only_on("postgres", "sqlite"),
-    pytest.mark.rest,
-    pytest.mark.fresh_database,
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.only_on("postgres", "sqlite"), pytest.mark.fresh_database]
 
 # One in three has no key, one in three a key of its own, one in three a key that all of these share.
 COLUMNS = """id, name, queue, priority, payload, enqueued_at, due_at, max_attempts, backoff_base, backoff_cap,

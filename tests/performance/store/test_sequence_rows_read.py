@@ -14,7 +14,7 @@ from tests.performance.store.support import counting_rows_read
 from tests.store.sequences.bulk_rows import fill_sequences
 from tests.store.sequences.support import job_states, plain
 
-pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.extra, pytest.mark.fresh_database]
+pytestmark = [pytest.mark.django_db, pytest.mark.slow, pytest.mark.fresh_database]
 
 
 @pytest.mark.parametrize("analyzed", [False, pytest.param(True, marks=pytest.mark.only_on("postgres"))])

@@ -28,7 +28,7 @@ from tests.store.latches.support import FATAL, claim, enqueue_job, job_states, s
 from tests.store.sequences.support import plain as in_sequence
 from tests.support.factories import UNROUTABLE_GRACE, WORKER, make_report, second_connection
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @job(name="hourly", key="hourly:{number}", unique_for=3600.000001)

@@ -17,12 +17,7 @@ from django_backwave.store.enqueue.enqueue import insert_many
 from tests.support.factories import new_job
 from tests.support.processes import run_command
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.only_on("postgres"),
-    pytest.mark.process,
-    pytest.mark.slow,
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.slow]
 
 ACCEPTED = Path(__file__).with_name("calls.json")
 MAY_GROW = 0.03

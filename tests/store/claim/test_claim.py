@@ -36,7 +36,7 @@ from tests.support.factories import (
     settle_reports,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first]
+pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
 
 

@@ -34,7 +34,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first]
+pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
 
 APPLIED, CANCELLED, LOCKED, STALE = (

@@ -32,11 +32,8 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.only_on("sqlite"),  # whose columns hold anything
-    pytest.mark.rest,
-]
+# SQLite's columns hold anything.
+pytestmark = [pytest.mark.django_db, pytest.mark.only_on("sqlite")]
 
 
 def claim_ids(limit=10, now=NOW):

@@ -28,11 +28,7 @@ from tests.app.models import Entry
 from tests.store.limits import handlers as limited
 from tests.support.factories import FAILED, NOW, claimed_job, make_report, settle_reports
 
-pytestmark = [
-    pytest.mark.rest,
-    pytest.mark.only_on("sqlite"),
-    pytest.mark.django_db(transaction=True, databases="__all__"),
-]
+pytestmark = [pytest.mark.only_on("sqlite"), pytest.mark.django_db(transaction=True, databases="__all__")]
 
 #: Seconds for which a statement waits for the lock here.
 TIMEOUT = 0.05

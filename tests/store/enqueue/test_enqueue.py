@@ -31,7 +31,7 @@ from tests.support.factories import (
     second_connection,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first]
+pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
 two_databases = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

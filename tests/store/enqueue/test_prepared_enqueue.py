@@ -51,7 +51,7 @@ from tests.support.factories import (
 )
 from tests.worker.support import make_maintenance
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 DAY = 24 * 3600.0
 

@@ -17,11 +17,7 @@ from django_backwave.testing import run_jobs
 from tests.store.latches.handlers import atotal, joined, render, step, total
 from tests.store.latches.support import FATAL, enqueue_job, enqueue_jobs, finish_job, job_states, prune, sweep
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def run_and_get_ids():

@@ -25,12 +25,7 @@ from tests.store.latches.support import (
 )
 from tests.store.races import race_in_rounds
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def child_cancelled_on_failure(after, **options):
@@ -222,7 +217,6 @@ def test_child_of_two_dead_letters_is_ready_once_both_are_discarded_as_done():
     assert job_states(child) == "ready"
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 class TestInTheAdmin:
     @pytest.fixture
     def root(self):

@@ -18,7 +18,7 @@ from tests.store.latches.support import FATAL, enqueue_job, finish_job, job_stat
 from tests.store.races import race_in_rounds
 from tests.support.factories import ready_job
 
-pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock"), pytest.mark.rest]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 TAG = ("order", "7")
 DAY = 24 * 3600
@@ -82,7 +82,6 @@ def test_result_adiscard_keeps_the_key_and_does_not_trigger_on_dead_letter():
 
 
 @pytest.mark.parametrize("note", ["x" * 501, "a\0", "\ud800", 7])
-@pytest.mark.extra_on("postgres", "mysql")
 def test_a_bad_note_changes_nothing(note):
     job = dead_letter()
 
@@ -124,8 +123,8 @@ def test_discard_affects_children_like_a_cancel():
     "where",
     [
         {"tag": TAG},
-        pytest.param({"state": JobState.CANCELLED}, marks=pytest.mark.extra_on("postgres", "mysql")),
-        pytest.param({"name": "step"}, marks=pytest.mark.extra_on("postgres", "mysql")),
+        {"state": JobState.CANCELLED},
+        {"name": "step"},
     ],
 )
 def test_discarded_job_is_requeued_by_id_but_not_by_requeue_matching(where):

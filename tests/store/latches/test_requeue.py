@@ -18,12 +18,7 @@ from tests.store.latches.support import (
     sweep,
 )
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 TAG = ("book", "7")
 

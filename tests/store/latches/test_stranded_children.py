@@ -164,7 +164,7 @@ def test_scan_without_waiting_jobs_takes_two_queries():
     assert len(sent) == 2
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_drain_runs_a_stranded_child_beyond_the_first_batch():
     parent = enqueue_job(run_after=timezone.now() + timedelta(days=1))
     enqueue_jobs(stranded_children.BATCH_SIZE, parent, queue_name="a")

@@ -34,7 +34,6 @@ pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.only_on("postgres", "mysql"),
     pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
 ]
 
 

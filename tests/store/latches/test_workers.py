@@ -39,15 +39,14 @@ from tests.worker.support import (
     wait_for_state,
 )
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("sqlite", "mysql")]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 MODULES = {"BACKWAVE_TEST_MODULES": "tests.store.latches.handlers"}
 ROWS = int(os.environ.get("BACKWAVE_TEST_ROWS", "600"))
 worker = partial(support.worker, **MODULES)
 
 
-@pytest.mark.process
-@pytest.mark.sample
+@pytest.mark.slow
 def test_a_drain_runs_a_whole_workflow():
     callback = total.using(after=enqueue_jobs(3, enqueue_job())).enqueue()
     dead = doomed.using(after=callback).enqueue()
@@ -60,7 +59,7 @@ def test_a_drain_runs_a_whole_workflow():
     assert (callback.wait(0), Job.objects.get(name="alert").output) == ([0, 1, 2], dead.id)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres", "mysql")
 def test_long_child_enqueue_transaction_does_not_expire_the_parents_lease(tmp_path):
     with worker(*SHORT_LEASE):
@@ -75,7 +74,7 @@ def test_long_child_enqueue_transaction_does_not_expire_the_parents_lease(tmp_pa
     assert attempt_history(parent.job) == [(1, "succeeded")]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_worker_unblocks_many_children_of_one_parent():
     with worker("--queue", "first"):
         with transaction.atomic():
@@ -89,9 +88,8 @@ def test_worker_unblocks_many_children_of_one_parent():
     assert Job.objects.filter(state=JobState.READY).count() == ROWS
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres", "mysql")
-@pytest.mark.extra
 def test_six_workers_end_many_parents_of_one_child():
     with ExitStack() as stack:
         for _ in range(6):

@@ -23,12 +23,7 @@ from tests.store.limits.support import (
 )
 from tests.support.factories import WORKER, make_report, now_plus, settle_reports
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 def renamed_task(task, name="moved"):

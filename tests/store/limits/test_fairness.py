@@ -24,12 +24,7 @@ from tests.store.limits.support import (
 )
 from tests.support.factories import now_plus, second_connection
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 FLOOD = "a" * 600 + "b"
 

@@ -17,11 +17,7 @@ from tests.store.limits.support import ManualWorker, enqueue_for_tenants, redefi
 from tests.support.processes import wait_until
 from tests.worker import support
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("sqlite", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 SECONDS = int(os.environ.get("BACKWAVE_TEST_SECONDS", "5"))
 worker = partial(support.worker, BACKWAVE_TEST_MODULES="tests.store.limits.handlers")
@@ -110,7 +106,6 @@ def test_busy_queue_does_not_starve_another_workers_queue_under_one_limit():
     assert peak_concurrency(succeeded_jobs()) == 1
 
 
-@pytest.mark.extra
 def test_workers_on_two_queues_both_get_a_share_of_one_limit():
     rates, shares, count = {"one": [], "one two": []}, [], 100
     with ExitStack() as stack:

@@ -15,12 +15,7 @@ from tests.store.latches.support import settle_job
 from tests.store.limits.handlers import both, export, free, push
 from tests.store.limits.support import enqueue_for_tenants, start_jobs, tenants_of
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.usefixtures("clock"),
-    pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("clock")]
 
 
 @pytest.fixture

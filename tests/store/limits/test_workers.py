@@ -29,11 +29,7 @@ from tests.support.processes import child_environment, wait_until
 from tests.support.tcp_proxy import Proxy
 from tests.worker import support
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("sqlite", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 HANDLERS = "tests.store.limits.handlers"
 UNHURRIED = {"BACKWAVE_TEST_MODULES": f"{HANDLERS} tests.store.limits.disable_prefetch"}
@@ -48,7 +44,6 @@ def succeeded_jobs():
     return Job.objects.filter(state=JobState.SUCCEEDED)
 
 
-@pytest.mark.sample
 def test_drain_runs_all_concurrency_limited_jobs():
     results = [
         *enqueue_for_tenants(push, "abc" * 9),
@@ -122,7 +117,6 @@ def test_concurrency_limit_holds_while_workers_are_killed_and_frozen():
 
 
 @servers
-@pytest.mark.extra
 def test_concurrency_limit_is_exceeded_when_its_guard_is_removed():
     def too_many():
         enqueue_for_tenants(push, "abc")
@@ -164,7 +158,6 @@ def test_a_flood_does_not_starve_another_tenant():
     assert succeeded_jobs().count() < ROWS
 
 
-@pytest.mark.extra
 @servers
 @pytest.mark.parametrize(("workers", "lanes", "delay"), [(1, 1, 0), (8, 40, 0.0005)])
 def test_throughput_benchmark_under_an_unreached_limit_runs_each_job_once(workers, lanes, delay):

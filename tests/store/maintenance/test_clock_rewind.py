@@ -44,7 +44,7 @@ from tests.support.factories import (
 )
 from tests.worker.support import make_maintenance, make_runtime
 
-pytestmark = [pytest.mark.rest, pytest.mark.django_db]
+pytestmark = pytest.mark.django_db
 
 DAY = 24 * 3600.0
 AHEAD = now_plus(2 * DAY)

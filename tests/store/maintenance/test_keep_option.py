@@ -28,11 +28,7 @@ from django_backwave.worker.maintenance.pruner import Pruner
 from django_backwave.worker.watched import Watched
 from tests.worker.support import make_runtime
 
-pytestmark = [
-    pytest.mark.django_db(databases=["default", "other"]),
-    pytest.mark.rest,
-    pytest.mark.extra_on("mysql"),
-]
+pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 SECRET = "reset/4711"
 
@@ -136,7 +132,7 @@ def test_keep_overrides_the_keep_done_setting(clock, settings, days, keep_done):
 
 
 @pytest.mark.parametrize("value", [-1, True, "0", float("nan"), timedelta(days=-1), 1e30])
-@pytest.mark.not_on("postgres", "mysql")
+@pytest.mark.only_on("sqlite")
 def test_invalid_keep_raises_invalid_job(value):
     with pytest.raises(InvalidJob, match=r"keep of .*send must be from 0 to"):
         mail_task(keep=value)

@@ -88,7 +88,6 @@ def recorded_migrations():
     return sorted(ours.values_list("name", flat=True))
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 @pytest.mark.parametrize("start", ["zero", "0024", "0031_enqueue_permission"])
 def test_data_migration_depending_on_an_older_release_can_enqueue(run_data_migration, start):
     with database_at(start):
@@ -117,7 +116,6 @@ def test_data_migration_can_enqueue_after_an_interrupted_upgrade(run_data_migrat
         assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_a_migration_that_must_run_before_ours_still_does(run_data_migration):
     with database_at("zero"):
         run_data_migration(ENQUEUE_AND_READ, [LAST_OF_0_5], earlier=BEFORE_OURS)
@@ -125,7 +123,6 @@ def test_a_migration_that_must_run_before_ours_still_does(run_data_migration):
         assert Job.objects.using(OLD_ALIAS).count() == 1
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_faking_a_data_migration_neither_applies_nor_fakes_a_later_one_of_ours(run_data_migration):
     with database_at("zero"):
         run_data_migration(ENQUEUE, [LAST_OF_0_5], fake=True)

@@ -65,7 +65,6 @@ def assert_fully_migrated(using=OLD_ALIAS):
     assert describe_tables(using) == describe_tables("default")
 
 
-@pytest.mark.process
 def test_no_heartbeat_or_enqueue_waits_long_behind_a_migration(tmp_path):
     def enqueue_behind_the_migration():
         """Enqueue as soon as a statement waits for its lock, and return how long that took."""
@@ -119,7 +118,7 @@ def test_blocked_migrate_times_out_naming_the_blocking_session_and_can_resume(se
         assert session_timeouts(OLD_ALIAS) == before
 
 
-@pytest.mark.parametrize("every", [7, pytest.param(1, marks=pytest.mark.extra)])
+@pytest.mark.parametrize("every", [7, 1])
 def test_migrate_resumes_after_an_interruption_at_any_statement(every):
     sent = []
 
@@ -226,7 +225,6 @@ class TestAnIndex:
 
             assert query_value(OLD_ALIAS, "SHOW statement_timeout") == "77s"
 
-    @pytest.mark.process
     def test_migrate_leaks_no_timeout_setting_into_a_pooled_session(self, tmp_path):
         """Between two statements the pooler's one session may serve any other client."""
         seen = set()

@@ -110,7 +110,6 @@ def test_squashed_and_individual_migrations_give_the_same_model_state():
     assert loader.project_state((APP, SQUASHED)) == loader.project_state((APP, REPLACED[-1]))
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_new_database_migrates_back_to_each_release_and_forward_again():
     schemas = {"zero": {}}
     with database_at("zero"):
@@ -159,8 +158,8 @@ def test_sqlmigrate_gives_each_table_of_the_squashed_migration_a_heading():
     [
         ("0009_unfinished_key_index", "zero"),
         ("__first__", "0016"),
-        pytest.param("__first__", "zero", marks=pytest.mark.extra),
-        pytest.param("0009_unfinished_key_index", "0016", marks=pytest.mark.extra),
+        ("__first__", "zero"),
+        ("0009_unfinished_key_index", "0016"),
     ],
 )
 def test_project_migration_may_depend_on_a_replaced_migration(project, dependency, start):
@@ -216,8 +215,8 @@ def migrate_with_interrupt(after):
     "statement",
     [
         # Only MySQL keeps the tables of a migration that is interrupted.
-        pytest.param("CREATE TABLE .*_tag", marks=pytest.mark.extra_on("sqlite", "postgres")),
-        pytest.param("INDEX .backwave_key. ", marks=pytest.mark.extra_on("sqlite", "postgres")),
+        "CREATE TABLE .*_tag",
+        "INDEX .backwave_key. ",
         "INSERT.*0004_",
     ],
 )
@@ -243,7 +242,6 @@ def test_fake_initial_completes_an_interrupted_initial_migration():
         assert describe_schema() == whole
 
 
-@pytest.mark.extra
 @pytest.mark.only_on("mysql")
 def test_an_installation_can_be_interrupted_after_any_statement():
     sent = []

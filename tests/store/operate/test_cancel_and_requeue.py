@@ -35,7 +35,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
 
 CANCELLED, ASKED, FINISHED = CancelResult

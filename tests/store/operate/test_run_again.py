@@ -32,7 +32,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("mysql")]
+pytestmark = pytest.mark.django_db
 committing = pytest.mark.django_db(transaction=True)
 
 ENQUEUED, NO_KEY, BUSY, TAKEN, _ = RunAgainResult
@@ -290,7 +290,6 @@ def test_concurrent_run_again_calls_create_one_generation():
 
 
 @committing
-@pytest.mark.extra_on  # on no database, because MySQL has its own way to lock
 def test_concurrent_run_again_in_opposite_key_order_does_not_deadlock():
     jobs = [newest_generation(f"k:{n}", now=None) for n in range(10)]
 
@@ -337,7 +336,6 @@ def test_exactly_one_of_a_racing_requeue_and_run_again_succeeds():
 
 
 @committing
-@pytest.mark.extra_on  # on no database, because MySQL has its own way to lock
 def test_run_again_waits_for_an_uncommitted_enqueue_and_returns_busy():
     old = newest_generation(now=None)
 

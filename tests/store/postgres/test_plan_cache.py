@@ -29,7 +29,7 @@ from tests.support.factories import (
 )
 from tests.support.query_plans import JOB_TABLE, assert_indexed, buffers_read
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres"), pytest.mark.rest]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
 
 def as_worker_connection(alias, **options):

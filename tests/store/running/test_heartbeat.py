@@ -30,7 +30,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("each_engine")]
 
 
 def renew_leases(*jobs, started_at=None, worker=WORKER, lease=LEASE, late=False, now=NOW):

@@ -19,7 +19,7 @@ from django_backwave.testing import run_jobs
 from tests.store.sequences.support import ERRORS, atomic, limited, plain, planned_errors, run_in_thread, sweep
 from tests.store.snapshots import use_repeatable_read
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow, pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 WEIGHTS = {"enqueue": 4, "rollback": 1, "run": 7, "cancel": 2, "discard": 1, "requeue": 3}
 WEIGHTS |= {"expire": 1, "prune": 0.5, "run_now": 2, "sweep": 1}

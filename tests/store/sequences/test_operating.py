@@ -13,7 +13,7 @@ from tests.amqp.support import echo
 from tests.monitoring.why.support import register_live_worker
 from tests.store.sequences.support import job_states, keyed, plain, planned_errors
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = pytest.mark.django_db
 
 
 def dead_letter(task, customer="a"):

@@ -16,7 +16,7 @@ from tests.store.sequences.bulk_rows import fill_sequences
 from tests.store.sequences.support import job_states, plain
 from tests.worker.support import make_maintenance, worker
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = pytest.mark.django_db
 
 OTHERS = [f"c:{number}" for number in range(40)]
 
@@ -130,7 +130,7 @@ def test_many_expired_jobs_do_not_delay_the_next_one(clock):
     assert job_states(job) == ["ready"]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_a_real_drain_runs_a_job_that_was_left_waiting_on_the_last_page():
     head, second = (add.using(sequence=f"c:{LAST}").enqueue(1) for _ in range(2))

@@ -63,11 +63,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.first,
-    pytest.mark.usefixtures("each_engine"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("each_engine")]
 
 
 def run_atomic_job(job, during=bool, *, gate=None, now=NOW, worker=WORKER, output='"done"'):

@@ -48,7 +48,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.django_db, pytest.mark.first, pytest.mark.usefixtures("each_engine")]
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("each_engine")]
 committing = pytest.mark.django_db(transaction=True)
 
 KEPT = None  # of the due time: it stays as it was

@@ -20,7 +20,7 @@ SECONDS = os.environ.get("BACKWAVE_CHAOS_SECONDS", "35")
 SEED = os.environ.get("BACKWAVE_CHAOS_SEED", "6")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")
 def test_nothing_is_lost_or_done_twice_whatever_is_killed_and_when() -> None:
     """G1 to G8: in a process of its own, with its own database, that it may break."""

@@ -19,7 +19,6 @@ from tests.worker.running.atomic_support import enqueue
 
 pytestmark = [
     pytest.mark.only_on("postgres", "mysql"),
-    pytest.mark.process,
     pytest.mark.slow,
     pytest.mark.django_db(transaction=True),
 ]

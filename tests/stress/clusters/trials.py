@@ -1,6 +1,5 @@
 """What must hold on real clusters. Pytest collects this file only where it is named: `make clusters`."""
 
-import json
 import os
 import re
 import subprocess
@@ -17,7 +16,6 @@ from tests.stress.clusters.machines import guarded_folder
 from tests.stress.clusters.patroni import Patroni
 from tests.stress.clusters.project import Project
 from tests.stress.clusters.verdict import find_faults, longest_pause
-from tests.support import guarantee_counts
 from tests.support.databases import SERVER_URLS, parse_url
 from tests.support.processes import wait_until
 
@@ -47,20 +45,15 @@ def project(cluster, tmp_path):
 
 
 @on_all
-def test_conformance_suite_passes_on_the_cluster(cluster, tmp_path):
-    report = tmp_path / "report.json"
+def test_conformance_suite_passes_on_the_cluster(cluster):
     server = {
         "BACKWAVE_TEST_DATABASE": cluster.database,
         SERVER_URLS[cluster.database]: cluster.url(cluster.writer()),
         "BACKWAVE_TEST_MYSQL_DRIVER": "pymysql",
     }
-    command = [sys.executable, "-m", "pytest", "-q", "-n2", f"--report={report}", "tests/conformance"]
+    command = [sys.executable, "-m", "pytest", "-q", "-n2", "-m", "", "--all-guarantees", "tests/conformance"]
 
     assert subprocess.call(command, env=os.environ | server) == 0
-    assert (
-        list(guarantee_counts.problems([json.loads(report.read_text())["conformance"]], cluster.database))
-        == []
-    )
 
 
 @on_all

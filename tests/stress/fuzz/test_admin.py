@@ -16,7 +16,7 @@ from tests.admin.conftest import staff_client
 from tests.stress.fuzz.cases import ODD_STRINGS, fuzz, texts
 from tests.support.factories import claimed_job, ready_job
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 MODELS = ("job", "lease", "worker", "action")
 
@@ -180,7 +180,6 @@ def test_fuzzed_operation_forms_cause_no_server_error(superuser):
     _operator(superuser)
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(
     "text",
     [text for text in ODD_STRINGS if "\ud800" not in text],

@@ -12,11 +12,7 @@ from hypothesis import strategies as st
 from tests.stress.fuzz.cases import ODD_STRINGS, fuzz, texts
 from tests.support.factories import claimed_job, ready_job
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 #: Command → its options that take a value. None of them makes a worker run here.
 OPTIONS = {

@@ -1,6 +1,6 @@
 """Rows written by hand with garbage in every column of every table: all who read them go on.
 
-The plain run meets every column of the jobs' table, and with the rounds in `extra` those of all tables.
+The usual rounds meet every column of every table.
 With more than the usual BACKWAVE_FUZZ_CASES, as in `make fuzz`, every reader meets every value
 in every column.
 """
@@ -65,7 +65,7 @@ from tests.support.processes import read_journal, wait_until
 from tests.worker import support
 from tests.worker.support import make_maintenance
 
-pytestmark = [pytest.mark.slow, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.slow
 
 QUEUE = "garbage"
 SUCCEEDED = JobState.SUCCEEDED.value
@@ -251,9 +251,7 @@ def write_worst_case_values():
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize(
-    "number", ["worst", 0, *(pytest.param(each, marks=pytest.mark.extra) for each in range(1, LAP * LAPS))]
-)
+@pytest.mark.parametrize("number", ["worst", *range(LAP * LAPS)])
 def test_jobs_and_monitoring_work_with_corrupt_rows_in_every_table(number, clock, monkeypatch, settings):
     settings.BACKWAVE = {"METRICS_TOKEN": TOKEN}
     fill_tables(clock)
@@ -319,7 +317,6 @@ def run_maintenance_tasks():
 # And a real worker, with all of them at once.
 
 
-@pytest.mark.process
 @pytest.mark.django_db(transaction=True)
 def test_worker_survives_corrupt_rows_and_runs_the_valid_jobs(tmp_path, clock):
     fill_tables(clock)

@@ -75,7 +75,6 @@ CASES = [
 ]
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(("model", "column"), CASES, ids=lambda each: getattr(each, "__name__", each))
 def test_corrupt_rows_in_other_tables_do_not_break_reads_claims_or_pruning(model, column):
     job = ready_job(now=None, queue=QUEUE)
@@ -127,10 +126,10 @@ def _exercise_read_paths(job):
         ("5", claimed_job),
         ("x'ff'", ready_job),
         ("CAST(x'ff' AS TEXT)", claimed_job),
-        pytest.param("'none'", claimed_job, marks=pytest.mark.extra),
-        pytest.param("5", ready_job, marks=pytest.mark.extra),
-        pytest.param("x'ff'", claimed_job, marks=pytest.mark.extra),
-        pytest.param("CAST(x'ff' AS TEXT)", ready_job, marks=pytest.mark.extra),
+        ("'none'", claimed_job),
+        ("5", ready_job),
+        ("x'ff'", claimed_job),
+        ("CAST(x'ff' AS TEXT)", ready_job),
     ],
 )
 def test_job_with_a_corrupt_id_gets_a_new_id_and_is_quarantined(literal, make):

@@ -18,7 +18,7 @@ from django_backwave.models import Job, Tag
 from tests.api.handlers import echo
 from tests.stress.fuzz.cases import anything, fuzz, json_values, numbers, texts, words
 
-pytestmark = [pytest.mark.slow, pytest.mark.django_db, pytest.mark.extra_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 REFUSALS = (InvalidJob, InvalidTask, InvalidTaskBackend, TypeError, ValueError)
 

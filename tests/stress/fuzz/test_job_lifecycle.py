@@ -39,7 +39,7 @@ from tests.support.factories import (
     snapshot_tables,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.extra_on("mysql")]
+pytestmark = pytest.mark.slow
 
 outcomes = st.sampled_from(
     [

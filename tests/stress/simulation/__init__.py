@@ -9,7 +9,7 @@ transactions that race each other.
 The faults are lost replies, outages, locked rows, frozen and killed workers, jumping clocks and misbehaving
 handlers. After each commit, checks called *oracles* compare the whole database with its previous contents.
 They check, for example, that only the holder of a live lease records an outcome. Schedules, `after=`, limits,
-steps and sequences have oracles of their own. `make test-extra` breaks the system on purpose, to show that
+steps and sequences have oracles of their own. `make test-slow` breaks the system on purpose, to show that
 the oracles notice.
 
 A failed run prints its seed and the shortest list of faults that still causes the failure. `--keep` saves

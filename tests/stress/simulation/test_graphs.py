@@ -10,7 +10,7 @@ from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.graph import CANCELLED, READY, WAITING
 from tests.stress.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 
 def test_no_child_is_early_lost_or_run_twice(database):
@@ -31,7 +31,6 @@ def flag_nobody(ids, latches, *, using, real=add._mark_blocking_and_insert):
     real([], latches, using=using)
 
 
-@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),

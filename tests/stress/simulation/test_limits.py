@@ -12,7 +12,7 @@ from tests.stress.simulation.graph import READY, RUNNING, WAITING
 from tests.stress.simulation.limits import RELEASES
 from tests.stress.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 
 def test_limits_are_never_exceeded_and_lose_no_capacity_under_faults(database):
@@ -34,7 +34,6 @@ def first_violation(database, seeds):
     return next(filter(None, (run(plan, database).violation for plan in plans))).oracle
 
 
-@pytest.mark.extra
 @pytest.mark.only_on("postgres")  # on SQLite nobody comes between the statements of a claim
 def test_simulation_detects_a_limit_claim_without_its_fence_check(database, monkeypatch):
     guarded = postgres._lease_from_lanes_sql
@@ -47,7 +46,6 @@ def test_simulation_detects_a_limit_claim_without_its_fence_check(database, monk
     assert first_violation(database, range(1, 60)) == "places"
 
 
-@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 def test_simulation_detects_a_job_start_that_skips_its_gate_checks(database, monkeypatch):
     def unchecked(taker, started, routes):

@@ -1,4 +1,4 @@
-"""Jobs that wait for their parts, under all faults. BACKWAVE_TEST_SEEDS=1000 asks the extra part for more."""
+"""Jobs that wait for their parts, under all faults. BACKWAVE_TEST_SEEDS=1000 asks for more seeds."""
 
 import os
 
@@ -7,7 +7,7 @@ import pytest
 from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 SITUATIONS = {
     "step done: parts",
@@ -35,12 +35,10 @@ def test_no_job_passes_its_parts_or_waits_forever(database):
     assert SITUATIONS - collect_covered_situations(database, (3, 6)) == set()
 
 
-@pytest.mark.extra
 def test_no_job_passes_its_parts_or_waits_forever_with_more_seeds(database):
     collect_covered_situations(database, range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "12"))))
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [

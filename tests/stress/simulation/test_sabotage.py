@@ -29,7 +29,6 @@ def first_failure(database: Any, first: int) -> Result:
     raise AssertionError(f"no oracle has noticed anything in {ENOUGH} runs")
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize("sabotage", HERE, ids=[sabotage.name for sabotage in HERE])
 def test_injected_bug_is_detected_by_its_oracle_and_replays_identically(
     database: Any, sabotage: Sabotage

@@ -9,7 +9,7 @@ from django_backwave.features.schedules.decide import ScheduleRow
 from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.schedules import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 
 def test_schedules_violate_no_invariant_under_faults(database):
@@ -28,7 +28,6 @@ def making_up(row, rule, at, real=ScheduleRow.restarted):
     return real(row, rule, at)._replace(done_until=row.done_until)
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(
     ("oracle", "target", "broken"),
     [

@@ -9,7 +9,7 @@ from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.graph import CANCELLED, READY, WAITING
 from tests.stress.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 
 def test_sequences_keep_their_order_and_never_stall_under_faults(database):
@@ -23,7 +23,6 @@ def test_sequences_keep_their_order_and_never_stall_under_faults(database):
     assert "a dead letter held its sequence" in seen
 
 
-@pytest.mark.extra
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     ("function", "oracle"),

@@ -18,9 +18,6 @@ from tests.stress.simulation.runs import Result, run
 from tests.stress.simulation.shrink import shrink
 from tests.support.databases import chosen_database
 
-pytestmark = pytest.mark.rest
-
-
 #: Enough to show that the simulator works; `.ci/run` tries many more by its command line.
 SEEDS = range(2)
 
@@ -56,7 +53,6 @@ def test_saved_regression_plans_violate_no_invariant(database: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.only_on("sqlite", "postgres")
-@pytest.mark.extra_on("postgres")
 def test_a_seed_replays_exactly(database: Any) -> None:
     """Two runs of one seed take the same steps at the same instants."""
     first, again = (run(Plan(5, database.name), database) for _ in range(2))
@@ -65,8 +61,7 @@ def test_a_seed_replays_exactly(database: Any) -> None:
     assert first.digest == again.digest
 
 
-@pytest.mark.extra
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_a_replay_depends_on_no_hash_seed() -> None:
     """Processes with different hash seeds print the same hash of the trace."""
@@ -85,7 +80,7 @@ def test_a_replay_depends_on_no_hash_seed() -> None:
     assert first == replay("2")
 
 
-@pytest.mark.extra
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_replay_from_the_fault_list_gives_the_same_trace(database: Any) -> None:
     """A run with the faults that a seed drew, given as a list, is that seed's run."""
@@ -114,7 +109,7 @@ def test_shrinking_ends_with_nothing_if_no_fault_is_needed() -> None:
     assert shrink(["a", "b", "c"], lambda _: True) == []
 
 
-@pytest.mark.extra
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_failure_report_has_the_seed_replay_command_and_minimised_faults(database: Any) -> None:
     """What is told of a failing run is its seed, how to replay it, and few of its faults."""

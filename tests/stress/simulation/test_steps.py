@@ -1,4 +1,4 @@
-"""Steps, sleeps and events under all faults. BACKWAVE_TEST_SEEDS=1000 asks the extra part for more."""
+"""Steps, sleeps and events under all faults. BACKWAVE_TEST_SEEDS=1000 asks for more seeds."""
 
 import os
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ from django_backwave.store.settle import atomic
 from tests.stress.simulation.faults import Plan
 from tests.stress.simulation.runs import run
 
-pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres"), pytest.mark.extra_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.only_on("sqlite", "postgres")]
 
 SITUATIONS = {
     *(f"step done: {word}" for word in ("plain", "atomic", "sleep", "paid")),
@@ -41,12 +41,10 @@ def test_no_step_is_repeated_and_no_event_lost(database):
     assert SITUATIONS - collect_covered_situations(database, (4, 7)) == set()
 
 
-@pytest.mark.extra
 def test_no_step_is_repeated_and_no_event_lost_with_more_seeds(database):
     collect_covered_situations(database, range(int(os.environ.get("BACKWAVE_TEST_SEEDS", "12"))))
 
 
-@pytest.mark.extra
 def test_a_seed_replays(database):
     first, again = (run(Plan(6, database.name, steps=True), database) for _ in range(2))
 
@@ -141,7 +139,6 @@ SABOTAGES = {
 }
 
 
-@pytest.mark.extra
 @pytest.mark.only_on("postgres")  # on SQLite a lease can't end within an atomic step
 @pytest.mark.parametrize(("oracle", "target", "broken", "first"), SABOTAGES.values(), ids=SABOTAGES)
 def test_simulation_detects_an_injected_step_or_event_bug(

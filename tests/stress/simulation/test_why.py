@@ -68,7 +68,6 @@ def collect_reason_codes(database, monkeypatch):
     return met
 
 
-@pytest.mark.extra
 def test_why_agrees_with_real_sweeps_and_claims(database, monkeypatch):
     assert collect_reason_codes(database, monkeypatch) >= {
         "any-moment",
@@ -79,7 +78,6 @@ def test_why_agrees_with_real_sweeps_and_claims(database, monkeypatch):
     }
 
 
-@pytest.mark.extra
 def test_simulation_detects_a_why_that_ignores_pauses(database, monkeypatch):
     monkeypatch.setattr(lookups, "pauses_of", lambda *_, **__: [])
 

@@ -8,14 +8,13 @@ from django.db import connection
 
 from django_backwave.core.states import JobState
 from tests.support.factories import ready_job
-from tests.support.report import NEEDS_MYSQLCLIENT
 from tests.worker.support import wait_for_state
 
 CONNECTION_HANDLERS = {"BACKWAVE_TEST_MODULES": "tests.worker.connection_handlers"}
 
 #: PyMySQL has no public way to reset a session, so with it each job gets a new one.
 USES_PYMYSQL = connection.vendor == "mysql" and sys.modules["MySQLdb"].__name__ == "pymysql"
-needs_reset = pytest.mark.skipif(USES_PYMYSQL, reason=NEEDS_MYSQLCLIENT)
+needs_reset = pytest.mark.skipif(USES_PYMYSQL, reason="PyMySQL can't reset a session")
 MYSQL_SESSIONS_OF_THREE_JOBS = 3 if USES_PYMYSQL else 1
 
 

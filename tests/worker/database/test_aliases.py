@@ -16,9 +16,6 @@ from tests.support.factories import ready_job
 from tests.worker.database_servers import query_column
 from tests.worker.support import attempt_history, enqueue, reload_job, run_worker
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
-
 DIRECT = {"BACKWAVE_TEST_DIRECT": "yes", "BACKWAVE_TEST_MODULES": "tests.worker.alias_handlers"}
 
 
@@ -29,7 +26,7 @@ def run_draining_worker():
     assert not process.lines_with("action=other_database")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("handler", ["write_and_fail_once", "write_and_fail_once_in_block"])
 def test_atomic_job_stays_atomic_when_the_worker_uses_another_alias(handler):
@@ -47,7 +44,7 @@ def test_atomic_job_stays_atomic_when_the_worker_uses_another_alias(handler):
     assert later.job_state is JobState.SUCCEEDED
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_context_once_is_refused_in_a_transaction_on_the_handlers_alias():
     job = ready_job(now=None, name="aliases.use_once_in_transaction")
@@ -94,7 +91,7 @@ def test_unreachable_handler_database_raises_command_error(second_alias, setting
         connections["other"] = other
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_worker_warns_if_jobs_are_enqueued_to_another_database():
     process = run_worker("--drain", "--database", "other")
@@ -103,7 +100,7 @@ def test_worker_warns_if_jobs_are_enqueued_to_another_database():
     assert process.lines_with("WARNING", "action=other_database", "database=other", "enqueued_to=default")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_atomic_job_on_a_shard_fails_if_it_writes_to_another_database():
     *astray, child, explicit = (
@@ -127,7 +124,7 @@ def test_atomic_job_on_a_shard_fails_if_it_writes_to_another_database():
     assert Entry.objects.using("other").get().key == "beside 0"
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_shard_aware_router_keeps_writes_and_enqueues_on_the_shard():
     enqueue("write_and_enqueue", "order", using="other")

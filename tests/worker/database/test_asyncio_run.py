@@ -14,7 +14,7 @@ from tests.support.processes import WAIT_TIMEOUT
 from tests.worker.database.support import needs_reset
 from tests.worker.database_servers import query_column
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def run_in_own_loop(function, *args):

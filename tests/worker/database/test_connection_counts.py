@@ -18,7 +18,7 @@ from tests.worker.database.support import CONNECTION_HANDLERS, all_succeed, enqu
 from tests.worker.support import worker
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.slow,
     pytest.mark.django_db(transaction=True),
     pytest.mark.only_on("postgres", "mysql"),
 ]

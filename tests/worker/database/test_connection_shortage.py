@@ -30,7 +30,7 @@ from tests.worker.support import (
 )
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.slow,
     pytest.mark.django_db(transaction=True),
     pytest.mark.only_on("postgres", "mysql"),
 ]
@@ -82,7 +82,7 @@ def test_mixed_work_is_drained_with_five_connections(tmp_path):
 
 @pytest.mark.parametrize(
     "overrides",
-    [pytest.param({}, marks=pytest.mark.extra), SHORT_LIVED_CONNECTIONS],
+    [{}, SHORT_LIVED_CONNECTIONS],
     ids=["usual", "short-lived"],
 )
 def test_a_long_job_keeps_its_lease_while_the_server_is_full(tmp_path, overrides):

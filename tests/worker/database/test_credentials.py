@@ -14,7 +14,7 @@ from tests.worker.connection_limit import connection_limited_user
 from tests.worker.project import Project
 from tests.worker.support import wait_for_state
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 #: SQLite ignores the login, so these tests can use any.
 in_process = pytest.mark.only_on("sqlite")
@@ -192,7 +192,7 @@ def log_in_as(name):
 """
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres", "mysql")
 def test_a_worker_runs_jobs_after_its_first_login_is_revoked(tmp_path):
     project = Project(tmp_path)

@@ -10,12 +10,7 @@ from django_backwave.worker.database import connect_retry, connections, reset, s
 from tests.support.processes import wait_until
 from tests.worker.database.support import needs_reset
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.rest,
-    pytest.mark.only_on("postgres", "mysql"),
-    needs_reset,
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql"), needs_reset]
 
 #: By vendor: how to ask for the id of one's session, end a session, and see whether it still exists.
 SQL = {

@@ -9,8 +9,6 @@ from django.db import connection
 
 from django_backwave.worker.database import description
 
-pytestmark = pytest.mark.rest
-
 
 @pytest.mark.django_db(transaction=True)
 def test_the_start_line_ends_with_the_name_and_host_of_the_database(caplog):

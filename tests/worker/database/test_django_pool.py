@@ -13,7 +13,7 @@ from tests.worker.support import worker
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", [True, {"min_size": 11}], ids=["default", "large"])
 def test_worker_with_djangos_pool_configured_runs_within_four_connections(tmp_path, pool):
     options = json.dumps({"pool": pool})

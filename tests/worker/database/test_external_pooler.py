@@ -21,7 +21,7 @@ from tests.worker.database_servers import alias_on, pgbouncer, query_column, ser
 from tests.worker.handlers import write_and_enqueue, write_to_journal
 from tests.worker.support import enqueue, reload_job, run_worker, wait_for_state, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
 REFUSAL = "Feature not supported: this proxy currently does not support command-line options"
 FIELDS = f"SFATAL\0VFATAL\0C0A000\0M{REFUSAL}\0\0".encode()
@@ -87,9 +87,7 @@ def test_listen_is_not_used_through_pgbouncer(server, tmp_path, ignored):
             assert process.lines_with("action=pooler_found")
 
 
-@pytest.mark.parametrize(
-    "ignored", [pytest.param("", marks=pytest.mark.extra), "options"], ids=["refuses", "ignores"]
-)
+@pytest.mark.parametrize("ignored", ["", "options"], ids=["refuses", "ignores"])
 def test_a_chain_of_atomic_jobs_with_keys_runs_through_pgbouncer(server, tmp_path, settings, ignored):
     settings.BACKWAVE = {"DATABASE": "pooled"}
     with alias_on(server, "pooled"), pgbouncer(server, tmp_path, ignored=ignored) as port:
@@ -133,7 +131,6 @@ def test_a_sequence_of_plain_and_atomic_jobs_runs_in_order_through_pgbouncer(
         assert query_column("pooled", "SELECT name FROM pg_prepared_statements") == []
 
 
-@pytest.mark.extra
 def test_a_runner_sets_nothing_in_a_session_of_pgbouncer(server, tmp_path):
     name = "client_connection_check_interval"
     with alias_on(server, "direct"), pgbouncer(server, tmp_path, ignored="") as port:

@@ -20,7 +20,7 @@ from tests.worker.database_servers import alias_on, query_column, server_environ
 from tests.worker.notify_support import notified_worker
 from tests.worker.support import attempt_history, enqueue, wait_for_state, worker
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres")]
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.worker.database_servers import query_column
 from tests.worker.support import enqueue, reload_job, wait_for_state
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.slow,
     pytest.mark.django_db(transaction=True),
     pytest.mark.only_on("postgres", "mysql"),
 ]

@@ -10,7 +10,6 @@ from tests.worker.support import start_blocking_job, wait_for_renewal, wait_for_
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres")
-@pytest.mark.process
 @pytest.mark.slow
 def test_jobs_run_in_a_project_that_refuses_for_update_without_of(tmp_path):
     with worker(BACKWAVE_TEST_MODULES="tests.store.limits.handlers tests.worker.database.lock_clause_check"):

@@ -34,7 +34,7 @@ from tests.worker.support import (
     worker,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 # Somebody else's locks.
@@ -110,7 +110,7 @@ def test_shutdown_stops_handlers_while_the_job_table_is_locked(tmp_path):
 
 
 @pytest.mark.only_on("postgres")
-@pytest.mark.parametrize("mode", [pytest.param("fast", marks=pytest.mark.extra), "immediate"])
+@pytest.mark.parametrize("mode", ["fast", "immediate"])
 def test_a_server_that_restarts_under_a_worker_loses_nothing(tmp_path, server, server_alias, mode):
     """G2: results are kept and written as soon as it is back. "immediate" is a crash."""
     file = tmp_path / "journal"

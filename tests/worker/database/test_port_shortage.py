@@ -11,11 +11,7 @@ from django_backwave.worker.database import connect_retry, connection_shortage
 from tests.support.ports import free_port
 from tests.worker.database_servers import query_column
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.rest,
-    pytest.mark.only_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.only_on("postgres", "mysql")]
 
 
 @pytest.fixture

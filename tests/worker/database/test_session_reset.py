@@ -8,12 +8,11 @@ from django.db import connection, connections
 from psycopg.conninfo import make_conninfo
 
 from django_backwave.store.database import session_reset
-from tests.support.report import NEEDS_LOGIN_TRIGGERS
 from tests.worker.connection_limit import connection_limited_user
 from tests.worker.database.support import needs_reset
 from tests.worker.database_servers import query_column
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 on_postgres, on_mysql = pytest.mark.only_on("postgres"), pytest.mark.only_on("mysql")
 
@@ -51,7 +50,7 @@ def change_settings(monkeypatch, **changes):
 
 def login_trigger():
     if connection.pg_version < 170000:
-        pytest.skip(NEEDS_LOGIN_TRIGGERS)
+        pytest.skip("login triggers need PostgreSQL 17")
     return changing_database(
         """
         CREATE FUNCTION log_in() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN

@@ -32,8 +32,7 @@ def tenant(monkeypatch):
     query_column("default", "SET search_path = public; DROP SCHEMA tenant CASCADE")
 
 
-@pytest.mark.process
-@pytest.mark.sample
+@pytest.mark.slow
 @pytest.mark.only_on("postgres")
 def test_a_worker_runs_the_jobs_of_the_schema_in_pgoptions(tenant):
     public = enqueue("write_to_journal", "/dev/null", "public")

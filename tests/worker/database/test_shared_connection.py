@@ -12,7 +12,7 @@ from django_backwave.worker.database.shared_connection import SharedConnection
 from tests.worker.connection_limit import connection_limited_user
 from tests.worker.database_servers import query_column
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 on_servers = pytest.mark.only_on("postgres", "mysql")
 

@@ -23,7 +23,6 @@ from tests.app.models import Account
 from tests.support.factories import claimed_job, ready_job
 from tests.support.postgres_server import PostgresServer
 from tests.support.processes import read_journal, wait_until
-from tests.support.report import NEEDS_LINUX
 from tests.support.tcp_proxy import Proxy
 from tests.worker.connection_limit import connection_limited_user
 from tests.worker.database_servers import alias_on, pgbouncer
@@ -43,15 +42,15 @@ def wait_for_frozen_pid(folder):
     return int(line.split()[1])
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
         "freeze_in_atomic_job",
         "freeze_in_own_transaction",
-        pytest.param("freeze_in_async_job", marks=pytest.mark.extra),
+        "freeze_in_async_job",
         "freeze_in_runner",
-        pytest.param("freeze_in_step", marks=pytest.mark.extra),
+        "freeze_in_step",
         "freeze_before_commit",
     ],
 )
@@ -78,7 +77,7 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
     assert not first.lines_with("ERROR")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_sweep_continues_without_permission_to_terminate_a_session(tmp_path):
     Account.objects.create(cents=0)
     job = enqueue_sale_job("freeze_in_atomic_job", str(tmp_path))
@@ -328,7 +327,7 @@ def test_application_name_is_set_per_transaction_and_keeps_the_isolation_level(g
         assert query_as_job(made, job, "SHOW application_name") == "shop"
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres")
 def test_terminate_sessions_spares_the_next_client_of_a_pooled_session(tmp_path):
     job = claimed_job()
@@ -376,7 +375,7 @@ def tcp_keepalive_options(made):
         return [twin.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) for name in names]
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason=NEEDS_LINUX)
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="needs Linux")
 class TestKeepalives:
     def test_handler_connection_gets_tcp_keepalives(self):
         socket.setdefaulttimeout(5)  # as some projects do; the driver's socket must stay as it is

@@ -19,8 +19,6 @@ from tests.support.factories import ready_job
 from tests.support.psycopg2_worker import psycopg2_worker
 from tests.worker.support import SETTINGS, wait_for_state
 
-pytestmark = pytest.mark.rest
-
 postgres, mysql = (partial(pytest.param, marks=pytest.mark.only_on(each)) for each in ("postgres", "mysql"))
 
 #: Pieces of SQL, each with the words that remain of it.
@@ -120,7 +118,7 @@ def test_an_unusual_commit_in_an_atomic_job_is_logged(caplog, sql):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres")
-@pytest.mark.process
+@pytest.mark.slow
 def test_a_search_path_composed_with_psycopg2_does_not_reach_the_next_job():
     payload = json.dumps({"args": ["\n SET search_path TO {}"], "kwargs": {}})
     jobs = [ready_job(now=None, name="execute-composed", payload=payload) for _ in range(2)]
@@ -137,7 +135,7 @@ def test_a_search_path_composed_with_psycopg2_does_not_reach_the_next_job():
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.only_on("postgres")
-@pytest.mark.process
+@pytest.mark.slow
 def test_session_and_driver_are_reset_with_psycopg2():
     jobs = [ready_job(now=None, name="read-then-change-driver") for _ in range(3)]
 

@@ -222,7 +222,7 @@ def test_write_throttle_pauses_for_the_lock_hold_time_and_longer_after_contentio
     assert resting.pause_seconds() == pytest.approx(0.02 + PAUSE_PER_WAITED_SECOND * 0.1)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_drain_works_on_in_memory_sqlite_under_djangos_test_runner():
     settings = "tests.worker.in_memory_settings"

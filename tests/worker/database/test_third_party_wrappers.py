@@ -13,7 +13,7 @@ from tests.support.processes import wait_until
 from tests.worker.project import FILES, Project, wait_for_exit_code
 from tests.worker.support import wait_for_state
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 JOBS = """
 from datetime import timedelta

@@ -15,7 +15,7 @@ from tests.worker import support
 
 HANDLERS = {"BACKWAVE_TEST_MODULES": "tests.worker.leftovers.handlers"}
 
-WITH_WORKERS = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+WITH_WORKERS = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 in_each_place = pytest.mark.parametrize("place", ["thread", "async", "runner"])
 

@@ -20,7 +20,7 @@ from tests.worker.leftovers.support import (
 )
 from tests.worker.support import reload_job, run_worker
 
-pytestmark = [*WITH_WORKERS, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*WITH_WORKERS]
 
 LEAKED = "action=descriptors_leaked"
 

@@ -2,8 +2,6 @@
 
 import os
 
-import pytest
-
 from django_backwave.worker.leftovers.directory import WorkingDirectory
 from tests.worker.leftovers.support import (
     WITH_WORKERS,
@@ -18,7 +16,7 @@ from tests.worker.leftovers.support import (
 )
 from tests.worker.support import reload_job
 
-pytestmark = [*WITH_WORKERS, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*WITH_WORKERS]
 
 
 @in_each_place

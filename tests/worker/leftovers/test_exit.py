@@ -16,7 +16,7 @@ from tests.worker.leftovers.support import (
 )
 from tests.worker.support import run_worker
 
-pytestmark = [*WITH_WORKERS, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*WITH_WORKERS]
 
 TERMINATION = "django_backwave.worker.processes.termination"
 

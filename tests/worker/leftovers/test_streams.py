@@ -11,7 +11,7 @@ from django_backwave.testing import run_jobs
 from django_backwave.worker.leftovers.streams import StandardStreams
 from tests.worker.leftovers.support import WITH_WORKERS, HeldJob, in_each_place, perform, worker
 
-pytestmark = [*WITH_WORKERS, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = [*WITH_WORKERS]
 
 
 @in_each_place

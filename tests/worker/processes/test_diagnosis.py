@@ -20,11 +20,7 @@ from tests.support.processes import wait_until
 from tests.worker.project import FILES, Project, wait_for_exit_code
 from tests.worker.support import enqueue, start_blocking_job, wait_for_state, worker
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 JOBS = """
 import asyncio, ctypes, logging, os, pathlib, resource, signal, threading, time

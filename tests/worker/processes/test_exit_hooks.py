@@ -9,12 +9,7 @@ import pytest
 from tests.support.processes import read_journal, wait_until
 from tests.worker.support import run_worker, worker
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres"),
-    pytest.mark.not_on("mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.mark.parametrize(

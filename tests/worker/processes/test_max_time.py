@@ -9,12 +9,7 @@ from tests.support.databases import child_environment
 from tests.support.processes import Process
 from tests.worker.support import SETTINGS, BlockingJob, enqueue, reload_job, run_worker
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.slow,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 
 def start_worker_with_deadline_file(path, *arguments, **environment):

@@ -17,12 +17,7 @@ from tests.support.processes import is_alive, wait_until
 from tests.worker.project import FILES, Project, touch_until_reloaded, wait_for_exit_code, worker_pids
 from tests.worker.support import attempt_history, reload_job, start_blocking_job, wait_for_state
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres"),
-    pytest.mark.not_on("mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 def test_code_change_restarts_the_worker_and_releases_running_jobs(tmp_path):
@@ -48,7 +43,7 @@ def test_code_change_restarts_the_worker_and_releases_running_jobs(tmp_path):
     assert reload_job(held.job).output == 2
 
 
-@pytest.mark.parametrize("mend", ["settings", pytest.param("new module", marks=pytest.mark.extra)])
+@pytest.mark.parametrize("mend", ["settings", "new module"])
 def test_reloader_waits_for_broken_settings_to_be_fixed(tmp_path, mend):
     sound = "from tests.worker.settings import *\n"
     (module := tmp_path / "edited.py").touch()
@@ -73,7 +68,7 @@ def test_reloader_waits_for_broken_settings_to_be_fixed(tmp_path, mend):
 
 @pytest.mark.parametrize(
     "missing",
-    ["new.py", pytest.param("new/__init__.py", marks=pytest.mark.extra), "new/without_init/module.py"],
+    ["new.py", "new/__init__.py", "new/without_init/module.py"],
 )
 def test_reloader_starts_the_worker_once_a_missing_module_is_created(tmp_path, missing):
     name = missing.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
@@ -200,7 +195,6 @@ def test_ctrl_c_returns_when_the_worker_has_stopped(tmp_path):
         assert not process.lines_with("Traceback")
 
 
-@pytest.mark.extra
 def test_runserver_restarts_when_a_broken_jobs_module_is_fixed(tmp_path):
     project = Project(tmp_path)
     project.write("shop/jobs.py", "def broken(")

@@ -31,13 +31,8 @@ from tests.worker.support import (
     worker,
 )
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
-EXTRA = pytest.mark.extra
 REAL = {"BACKWAVE_TEST_REAL_GRACES": "yes"}
 
 #: For what must happen between the stop of the handlers and the exit, even on a busy machine.
@@ -58,11 +53,11 @@ def wait_for_subprocess_pid(folder):
     [
         pytest.param([], id="alone"),
         pytest.param(["--with", SERVER], id="with"),
-        pytest.param(["--processes", "2"], id="supervised", marks=EXTRA),
-        pytest.param(["--reload", "--with", SERVER], id="reloading", marks=EXTRA),
+        pytest.param(["--processes", "2"], id="supervised"),
+        pytest.param(["--reload", "--with", SERVER], id="reloading"),
     ],
 )
-@pytest.mark.parametrize("stop", [signal.SIGHUP, pytest.param(signal.SIGQUIT, marks=EXTRA)])
+@pytest.mark.parametrize("stop", [signal.SIGHUP, signal.SIGQUIT])
 def test_signals_to_the_process_group_cause_no_job_failures(tmp_path, form, stop):
     with Project(tmp_path).manage("backwave_worker", "--poll", "0.1", *form) as process:
         held = start_blocking_job(tmp_path / "held", "wait_for_go_file_or_stop")
@@ -252,7 +247,7 @@ connection_created.connect(log_in_slowly)
 
 @pytest.mark.only_on("postgres")
 @alone_or_supervised
-@pytest.mark.parametrize("fault", ["hold", pytest.param("cut", marks=EXTRA)])
+@pytest.mark.parametrize("fault", ["hold", "cut"])
 def test_a_stop_does_not_wait_for_a_database_that_is_out_of_reach(
     tmp_path, server, server_alias, form, fault
 ):

@@ -41,12 +41,7 @@ from tests.worker.support import (
     wait_for_state,
 )
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres"),
-    pytest.mark.not_on("mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 # Leases outlast each of these tests: whatever runs again here has not waited for one to lapse.
 ONE = ("--processes", "1", "--poll", "0.1")
@@ -92,7 +87,6 @@ def wait_for_first_attempt_pid(held):
 # Ordered ends.
 
 
-@pytest.mark.sample
 def test_sigterm_stops_all_children_gracefully_and_releases_their_jobs(tmp_path):
     """G11: what they hold goes back at the price of no failure."""
     with supervised_workers(*TWO, "--shutdown-timeout", "0.2") as process:
@@ -236,7 +230,6 @@ def test_children_repeat_the_supervisors_command_line(tmp_path):
     assert read_journal(tmp_path / "journal") == ["done"]
 
 
-@pytest.mark.extra
 def test_reload_restarts_all_children_after_a_code_change(tmp_path):
     """`--reload` replaces the supervisor; its children end in order before that."""
     module = tmp_path / "edited.py"
@@ -369,7 +362,6 @@ def test_supervisor_exits_if_its_first_child_fails_to_start():
     assert not process.lines_with("action=worker_started")
 
 
-@pytest.mark.extra
 def test_child_that_fails_to_restart_is_retried_with_backoff(tmp_path):
     """As after a deploy that broke the code on the disk, with workers that still run the old one."""
     unfit = tmp_path / "unfit"
@@ -567,7 +559,6 @@ def test_the_heartbeat_file_is_touched_while_every_child_makes_progress(tmp_path
     assert file.exists() is touched
 
 
-@pytest.mark.extra
 def test_heartbeat_file_keeps_being_touched_with_multiple_processes(tmp_path):
     file = tmp_path / "alive"
     with supervised_workers(*TWO, "--heartbeat-file", str(file)):

@@ -16,13 +16,12 @@ import pytest
 from django_backwave.core.states import JobState
 from tests.support.factories import ready_job
 from tests.support.processes import is_alive, wait_until
-from tests.support.report import NEEDS_LINUX
 from tests.worker.project import FILES, Project, wait_for_exit_code, worker_pids
 from tests.worker.support import attempt_history, start_blocking_job, wait_for_state
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.only_on("sqlite")]
 
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason=NEEDS_LINUX)
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 #: The supervisor looks after the programs, or else the reloader does.
 both_ways = pytest.mark.parametrize("way", [[], ["--reload"]], ids=["supervisor", "reloader"])
@@ -145,7 +144,6 @@ def test_without_a_database_nothing_starts(project, tmp_path):
         assert not process.lines_with("program ")
 
 
-@pytest.mark.extra
 def test_the_program_ends_if_no_worker_can_start(project):
     project.write("shop/jobs.py", "def broken(")
     with project.manage("backwave_worker", "--with", SLEEPER) as process:
@@ -167,7 +165,6 @@ def test_the_program_gets_sigterm_if_the_command_is_killed(project, way):
 
 
 @on_linux
-@pytest.mark.extra
 def test_a_second_signal_kills_the_program_with_its_children(project):
     with project.manage("backwave_worker", "--with", DEAF) as process:
         pid = wait_for_program_pid(process)
@@ -179,7 +176,6 @@ def test_a_second_signal_kills_the_program_with_its_children(project):
 
 
 @on_linux
-@pytest.mark.extra
 def test_a_program_that_ignores_sigterm_is_killed_in_the_end(project):
     hurry = (
         "from django_backwave.worker.processes import companion_programs\n"
@@ -196,7 +192,6 @@ def test_a_program_that_ignores_sigterm_is_killed_in_the_end(project):
         process.wait_for("action=companion_killed")
 
 
-@pytest.mark.extra
 def test_unstartable_with_script_raises_command_error(project):
     project.write("start.sh", "#!/no/such/shell\n", mode=0o755)
     with project.manage("backwave_worker", "--with", "./start.sh") as process:
@@ -228,7 +223,7 @@ def test_debuggers_in_views_and_handlers_read_the_keyboard(project):
         os.close(keyboard), os.close(terminal)
 
 
-@pytest.mark.parametrize("file", ["shop/jobs.py", pytest.param("shop/models.py", marks=pytest.mark.extra)])
+@pytest.mark.parametrize("file", ["shop/jobs.py", "shop/models.py"])
 def test_worker_and_runserver_restart_after_a_syntax_error_is_fixed(project, file):
     with project.serving("--reload", "--with", project.runserver) as process:
         project.edit(file, "def broken(", process, reloaders=2)

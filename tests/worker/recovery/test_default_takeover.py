@@ -35,12 +35,7 @@ from tests.worker.support import (
     wait_for_state,
 )
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres", "mysql"),
-    only_on_linux,
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), only_on_linux]
 
 #: A default lease that no pause of the machine outlasts.
 LONG_DEFAULT = {"django_backwave.worker.maintenance.takeover.DEFAULT_LEASE_SECONDS": 3600}
@@ -150,7 +145,9 @@ def test_frozen_worker_keeps_its_lease(tmp_path):
         assert_drain_leaves_lease_alone(running.job)
 
 
-@pytest.mark.not_on("sqlite")  # the heartbeat may have the write lock when the handler takes the GIL
+@pytest.mark.only_on(
+    "postgres", "mysql"
+)  # the heartbeat may have the write lock when the handler takes the GIL
 def test_worker_whose_handler_holds_the_gil_keeps_its_lease(tmp_path):
     os.mkfifo(tmp_path / "go")
     with worker(*LONG_LEASE):

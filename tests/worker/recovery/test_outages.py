@@ -42,7 +42,7 @@ from tests.worker.support import (
     wait_for_state,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 LONG_GRACE = {
     "django_backwave.store.maintenance.lease_grace.GRACE_SECONDS": 600,
@@ -246,7 +246,6 @@ def test_drain_waits_for_the_grace_and_runs_the_job_of_a_lapsed_lease(tmp_path):
     assert attempt_history(job) == RAN_AGAIN
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_workers_that_each_live_shorter_than_the_grace_end_a_lapsed_lease(tmp_path):
     job = job_of_vanished_worker(tmp_path / "job")
 

@@ -21,7 +21,7 @@ from tests.worker.recovery.support import (
 )
 from tests.worker.support import attempt_history, reload_job, start_blocking_job
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), only_on_linux]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), only_on_linux]
 
 #: A default lease that outlasts the test, and times for the exit that a busy machine doesn't miss.
 PATIENT_EXIT = {
@@ -57,7 +57,6 @@ def test_stuck_job_runs_again_after_the_exit_and_counts_no_failure(tmp_path):
     assert reload_job(stuck.job).failures == 0
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 @pytest.mark.parametrize(
     ("lease", "options"), [(3601, {}), (3600, {"lease_seconds": 3601})], ids=["worker", "job"]
 )
@@ -69,7 +68,6 @@ def test_lengthened_lease_stays(tmp_path, lease, options):
     assert seconds_left(stuck.job) > 100 * LAST_LEASE_SECONDS
 
 
-@pytest.mark.extra_on("postgres", "mysql")
 def test_lease_stays_while_a_subprocess_outlives_the_exit(tmp_path):
     with impatient_worker() as old, job_with_daemon(tmp_path / "job") as stuck:
         stop_worker(old)

@@ -27,12 +27,12 @@ from tests.worker.reporting.support import (
 )
 from tests.worker.support import start_blocking_job
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 DEAD_LETTER = GivenUpJob(id="1234", name="shop.charge", outcome="failed", cause="ValueError: no stock")
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("logging_name", ["default", "root mails too"])
 def test_each_way_to_be_given_up_sends_one_mail_with_job_name_and_cause(tmp_path, logging_name):
     abandoned = job_with_expired_lease(name="shop.charge", max_attempts=1)
@@ -62,7 +62,7 @@ def test_each_way_to_be_given_up_sends_one_mail_with_job_name_and_cause(tmp_path
         assert ("in fail\n" in body) == (str(failed.pk) in subject)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("has_receiver", [True, False])
 def test_cancelled_and_discarded_jobs_send_no_mail_but_their_signal(tmp_path, has_receiver):
     discarded = ready_job(now=None, name="tests.worker.reporting.handlers.look_up_deleted_row")
@@ -82,7 +82,7 @@ def test_cancelled_and_discarded_jobs_send_no_mail_but_their_signal(tmp_path, ha
     assert set(read_journal(tmp_path / "finished")) == expected
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_celery_task_whose_worker_died_sends_no_mail(tmp_path):
     job_with_expired_lease(schema=celery.SCHEMA, max_attempts=1)
 

@@ -30,7 +30,7 @@ real_worker = pytest.mark.django_db(transaction=True)
 
 
 @real_worker
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(("logging_name", "djangos_lines"), [("root", 0), ("tasks logger named", 2)])
 def test_djangos_lines_repeat_the_workers_only_on_request(tmp_path, logging_name, djangos_lines):
@@ -44,7 +44,7 @@ def test_djangos_lines_repeat_the_workers_only_on_request(tmp_path, logging_name
 
 
 @real_worker
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize(
     "environment",
@@ -70,7 +70,7 @@ def test_each_line_appears_exactly_once(tmp_path, environment):
 
 
 @real_worker
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_logger_that_the_project_has_silenced_prints_no_info(tmp_path):
     enqueue_task("log_line", "shop.customers", logging.INFO, "ana@example.com")
@@ -85,7 +85,7 @@ def test_logger_that_the_project_has_silenced_prints_no_info(tmp_path):
 
 
 @real_worker
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 @pytest.mark.parametrize("logging_name", ["default", "root"])
 def test_quiet_worker_prints_nothing_about_a_healthy_job(tmp_path, logging_name):
@@ -119,7 +119,7 @@ def test_celerys_handler_skips_a_line_that_the_projects_console_prints(root_hand
 
 
 @real_worker
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("sqlite")
 def test_verbose_worker_logs_each_start(tmp_path):
     job = enqueue("write_to_journal", tmp_path / "journal", "paid")

@@ -28,11 +28,7 @@ from tests.worker.reporting.support import (
 )
 from tests.worker.support import enqueue, enqueue_many, wait_for_state
 
-pytestmark = [
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.process,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 SLOW_LOG_HANDLER = {"BACKWAVE_TEST_LOGGING": "slow log handler"}
 

@@ -26,12 +26,7 @@ from tests.worker.support import (
 )
 from tests.worker.support import enqueue as enqueue_sync
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres"),
-    pytest.mark.not_on("mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 MODULE = "tests.worker.async_handlers"
 ENVIRONMENT = {"DJANGO_SETTINGS_MODULE": SETTINGS, "BACKWAVE_TEST_MODULES": MODULE}
@@ -59,7 +54,6 @@ def start_blocking_coroutine(folder: Path, handler: str = "wait_for_go_file", *a
     return held
 
 
-@pytest.mark.sample
 def test_async_and_sync_handlers_run_in_one_worker(tmp_path):
     """G2."""
     jobs = [enqueue_job("add", n, 1) for n in range(30)]

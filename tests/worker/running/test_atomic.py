@@ -54,7 +54,7 @@ from tests.worker.support import (
     wait_for_state,
 )
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("mysql")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("postgres")]
 
 
 def job_state_and_attempts(job):
@@ -64,7 +64,6 @@ def job_state_and_attempts(job):
 # Killed, frozen, cut off.
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_worker_frozen_in_context_atomic_past_its_lease_causes_no_duplicate_writes(tmp_path):
     """SQLite has one lock for all, so that there nobody takes over until it wakes up."""
     with worker_frozen_in_transaction(tmp_path / "job", "atomic.write_in_block") as (frozen, held):
@@ -106,7 +105,6 @@ def test_a_cancel_that_the_handler_has_not_noticed_does_not_stop_its_success(tmp
     assert job_state_and_attempts(held.job) == (JobState.SUCCEEDED, [(1, "succeeded")], [1])
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_graceful_shutdown_lets_an_atomic_job_commit(tmp_path):
     """G11."""
     with worker("--poll", "0.1") as process:
@@ -204,7 +202,6 @@ def test_atomic_job_commits_its_writes_only_if_it_succeeds(tmp_path):
 # After a block.
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 @pytest.mark.parametrize(
     ("then", "words"),
     [
@@ -250,7 +247,6 @@ def test_output_of_a_rolled_back_context_atomic_is_neither_stored_nor_signalled(
     assert [job_row(job).output] == heard == ["of the handler"]
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_context_atomic_ends_the_lease_but_keeps_the_slot_until_the_handler_returns(tmp_path):
     with worker(*SHORT_LEASE, "--concurrency", "1") as process:
         (tmp_path / "job").mkdir()
@@ -349,7 +345,6 @@ def test_atomic_job_waiting_for_the_writer_lock_can_be_cancelled(atomic_job_wait
 # Marks.
 
 
-@pytest.mark.sample
 @pytest.mark.parametrize(
     ("dies", "expected"),
     [
@@ -386,7 +381,6 @@ def test_context_once_reports_first_done_and_result_after_a_worker_crash(tmp_pat
     assert mark.done_at is not None
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_exception_in_context_once_leaves_it_started_but_not_done(tmp_path):
     job = enqueue("once.charge", tmp_path, "raise", max_attempts=1)
 
@@ -397,7 +391,6 @@ def test_exception_in_context_once_leaves_it_started_but_not_done(tmp_path):
     assert (mark.done_at, mark.result, mark.attempt) == (None, None, 1)
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_stale_attempt_cannot_update_a_context_once_record(tmp_path):
     with worker("--poll", "0.1") as frozen:
         held = BlockingAtomicJob(tmp_path / "job", "once.charge", "hold")
@@ -415,7 +408,6 @@ def test_stale_attempt_cannot_update_a_context_once_record(tmp_path):
     assert attempt_history(held.job) == [(1, "abandoned"), (2, "succeeded")]
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_async_handler_can_record_a_once_result(tmp_path):
     job = enqueue("once.async", tmp_path)
 
@@ -443,7 +435,6 @@ REFUSALS = {
 }
 
 
-@pytest.mark.extra_on("sqlite", "mysql")
 def test_context_once_misuse_fails_the_job_with_the_reason(tmp_path):
     jobs = {how: enqueue("once.misuse", how, max_attempts=1) for how in REFUSALS}
 

@@ -17,9 +17,9 @@ from tests.store.isolation_levels import execute, set_session_level
 from tests.worker.tenant_hook import HOOK, tenant
 
 pytestmark = [
-    pytest.mark.rest,
     pytest.mark.django_db(transaction=True),
     pytest.mark.usefixtures("empty_registries"),
+    pytest.mark.repeat_on("postgres", "mysql"),
 ]
 
 callback = mock.Mock()

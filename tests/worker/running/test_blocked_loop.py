@@ -16,8 +16,6 @@ from tests.support.factories import build_claimed, ready_job
 from tests.support.processes import WAIT_TIMEOUT, wait_until
 from tests.worker.support import wait_for_state, worker
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
-
 #: How many checks in a row find a blocked loop, where each counts in full.
 CHECKS_TO_REPORT = round(blocked_loop.BLOCKED_SECONDS / blocked_loop.MAX_SECONDS_PER_CHECK) + 2
 
@@ -84,7 +82,7 @@ def test_thread_that_gets_little_cpu_time_is_not_taken_for_blocked(handler, monk
     assert handler.names_from_checks(10 * CHECKS_TO_REPORT) == []
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 def test_worker_logs_the_blocking_job_with_its_stack(tmp_path):
     module = "tests.worker.async_handlers"

@@ -25,7 +25,6 @@ from tests.support.factories import second_connection
 from tests.support.processes import wait_until
 
 pytestmark = [
-    pytest.mark.rest,
     pytest.mark.only_on("postgres", "mysql"),
     pytest.mark.django_db(transaction=True),
     pytest.mark.usefixtures("empty_registries"),

@@ -9,10 +9,7 @@ from django_backwave.client import registry
 from django_backwave.models import Attempt, Job
 from django_backwave.testing import run_jobs
 
-pytestmark = [
-    pytest.mark.django_db,
-    pytest.mark.extra_on("postgres", "mysql"),
-]
+pytestmark = pytest.mark.django_db
 
 
 class ApiError(Exception):

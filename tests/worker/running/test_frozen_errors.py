@@ -10,7 +10,7 @@ from django_backwave import JobState, StepFailed, job, on_shard
 from django_backwave.models import Attempt
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from django_backwave import job
 from django_backwave.exceptions import LikelyMistake
 from django_backwave.testing import run_jobs
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest, pytest.mark.extra_on("postgres")]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.repeat_on("mysql")]
 
 
 async def send_mail():

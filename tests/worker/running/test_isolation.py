@@ -21,7 +21,6 @@ from tests.store.snapshots import use_repeatable_read
 from tests.support.factories import second_connection
 
 pytestmark = [
-    pytest.mark.rest,
     pytest.mark.only_on("postgres", "mysql"),
     pytest.mark.django_db(transaction=True),
     pytest.mark.usefixtures("empty_registries"),

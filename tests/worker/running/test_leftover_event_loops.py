@@ -12,10 +12,8 @@ from tests.app.models import Entry
 from tests.worker import leaking_handlers
 from tests.worker.support import run_worker
 
-pytestmark = pytest.mark.extra_on("postgres", "mysql")
 
-
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     "kind",

@@ -28,12 +28,7 @@ from tests.worker.support import (
 )
 from tests.worker.support import enqueue as enqueue_plain
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.django_db(transaction=True),
-    pytest.mark.extra_on("postgres"),
-    pytest.mark.not_on("mysql"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 ENVIRONMENT = {
     "DJANGO_SETTINGS_MODULE": SETTINGS,
@@ -74,7 +69,6 @@ def only_attempt(job: Job) -> Attempt:
     return Attempt.objects.get(job_id=job.pk)
 
 
-@pytest.mark.sample
 def test_a_handler_that_stops_at_its_time_out_has_failed(tmp_path):
     with worker_with_long_timeouts() as process:
         held = start_blocking_job(

@@ -12,7 +12,7 @@ from django_backwave.models import Mark
 from django_backwave.testing import run_jobs
 from django_backwave.testing.clock import current_virtual_clock
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 NAN = float("nan")
 sent = []

@@ -11,8 +11,6 @@ from tests.app.models import Seat
 from tests.features.steps.loops.support import create_accounts, loop_over
 from tests.features.steps.support import DAY
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 
 def job_page(client, result):
     response = client.get(admin_url("job", "change", result.id))

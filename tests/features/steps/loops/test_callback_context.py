@@ -14,8 +14,6 @@ from django.utils import timezone, translation
 
 from tests.features.steps.loops.support import create_accounts, loop_over
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 ROWS = range(1, 31)
 
 tenant = ContextVar("tenant", default=None)

@@ -11,8 +11,6 @@ from tests.app.models import Account, Voucher
 from tests.features.steps.loops.support import balances, create_accounts, credit, credit_then_raise, loop_over
 from tests.features.steps.support import DAY
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 
 def test_each_row_has_the_full_number_of_attempts(workflow):
     function = credit_then_raise({pk: [OSError(), OSError()] for pk in (1, 2, 3)})

@@ -17,8 +17,6 @@ from tests.features.steps.loops.support import create_accounts, loop_over
 from tests.features.steps.support import DAY
 from tests.support.factories import OTHER_WORKER
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 NUMBERS = list(range(10, 110, 10))
 DUE = Voucher.objects.filter(note="due")
 

@@ -6,8 +6,6 @@ from django.db import connections
 from tests.app.models import Account, Entry
 from tests.features.steps.loops.support import loop_over
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 OUTSIDE = "kind=outside_transaction"
 
 

@@ -11,7 +11,7 @@ from tests.features.steps.loops.support import balances, create_accounts, credit
 from tests.features.steps.support import DAY
 from tests.worker.database_servers import query_column
 
-pytestmark = [pytest.mark.rest, pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
+pytestmark = [pytest.mark.only_on("postgres"), pytest.mark.django_db(transaction=True)]
 
 MARKS = Mark._meta.db_table
 

@@ -15,8 +15,6 @@ from tests.app.models import Account, GiftVoucher, Seat, Voucher
 from tests.features.steps.loops.support import balances, create_accounts, credit, credit_then_raise, loop_over
 from tests.features.steps.support import DAY, flow
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 ACCOUNTS = Account.objects.all()
 RANK = Window(RowNumber(), order_by="cents")
 
@@ -45,7 +43,6 @@ def test_atomic_loop_does_not_read_its_rows_through_an_overridden_first(workflow
 
 
 @pytest.mark.parametrize("model", [Voucher, GiftVoucher])
-@pytest.mark.extra_on  # on no database, because each has its own order
 @pytest.mark.parametrize("atomic", [False, True])
 def test_uuid_keys_are_visited_in_the_order_of_the_database(workflow, model, atomic):
     visited = []
@@ -58,7 +55,6 @@ def test_uuid_keys_are_visited_in_the_order_of_the_database(workflow, model, ato
 
 
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.extra_on  # on no database, because MySQL has its own comparison of composite keys
 @pytest.mark.parametrize("atomic", [False, True])
 def test_composite_keys_with_unusual_text_are_each_visited_once(workflow, seed, atomic):
     random, visited = Random(seed), []

@@ -11,8 +11,6 @@ from tests.app.models import Account
 from tests.features.steps.loops.support import balances, create_accounts, credit_then_raise, loop_over
 from tests.features.steps.support import DAY
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 
 def test_a_plain_retry_records_its_rows_one_by_one_but_reads_one_page(plain_workflow):
     recorded, fail_once = [], credit_then_raise({1: [OSError()]})

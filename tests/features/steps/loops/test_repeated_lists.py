@@ -13,8 +13,6 @@ from tests.app.models import Account
 from tests.features.steps.loops.support import create_accounts
 from tests.features.steps.support import DAY
 
-pytestmark = [pytest.mark.rest, pytest.mark.extra_on("postgres", "mysql")]
-
 DUE = Account.objects.filter(cents=0)
 
 

@@ -16,7 +16,7 @@ from tests.features.steps.loops.worker_support import (
 )
 from tests.worker import support
 
-pytestmark = [pytest.mark.process, pytest.mark.django_db(transaction=True), pytest.mark.extra_on("sqlite")]
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 HANDLERS = ["in_thread", "in_process", "in_coroutine"]
 

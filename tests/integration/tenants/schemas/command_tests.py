@@ -107,7 +107,7 @@ def test_clear_copy_clears_all_tenants_jobs_and_says_so(three_jobs):
     assert stderr == NOTICE
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("processes", [[], ["--processes=2"]], ids=["worker", "supervisor"])
 def test_worker_serves_all_tenants_and_says_so_once(processes):

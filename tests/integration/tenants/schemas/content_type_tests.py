@@ -48,7 +48,7 @@ def drain(concurrency):
     )
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_concurrent_jobs_get_the_ids_of_their_own_schemas():
     results = [enqueue_for(name, jobs.read_id_in_turn, name == "acme") for name in IDS]
 
@@ -57,7 +57,7 @@ def test_concurrent_jobs_get_the_ids_of_their_own_schemas():
     assert refreshed(results, "output") == list(IDS.values()), str(process)
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_coroutine_gets_what_sync_to_async_has_cached():
     tasks = [
         jobs.read_id_cached_by_sync_to_async,

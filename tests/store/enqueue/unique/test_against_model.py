@@ -28,7 +28,7 @@ from django_backwave.store.operate.actions import cancel, requeue
 from tests.store.keyed_jobs import claim_next, keyed_job
 from tests.support.factories import ERROR, LEASE, NOW, make_report, settle_reports
 
-pytestmark = [pytest.mark.django_db, pytest.mark.extra_on("postgres", "mysql")]
+pytestmark = pytest.mark.django_db
 
 KEEP = 100.0  # seconds until a job that has ended is pruned
 

@@ -19,7 +19,7 @@ from tests.store.keyed_jobs import enqueue, enqueue_one, keyed_job
 from tests.store.races import needs_row_locks, run_behind_transaction
 from tests.support.factories import NOW, now_plus
 
-pytestmark = [pytest.mark.django_db, pytest.mark.rest]
+pytestmark = pytest.mark.django_db
 
 NEW, RETURN = Admission.NEW, Admission.RETURN
 TEXT, MEMBER = {"queue": "large", "key": "large"}, {"queue": Size.LARGE, "key": Size.LARGE}

@@ -54,7 +54,7 @@ from tests.support.factories import (
 )
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.rest]
+pytestmark = pytest.mark.django_db(transaction=True)
 
 THREADS = 8
 ROUNDS = 6

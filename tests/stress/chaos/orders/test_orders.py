@@ -9,9 +9,7 @@ from dataclasses import replace
 import pytest
 
 from tests.stress.chaos.orders.oracles import Answer, OrderHistory, broken_rules, order_outcome
-from tests.support.first_part import TESTS
-
-pytestmark = pytest.mark.rest
+from tests.support.database_repeats import TESTS
 
 
 def chaos(*options: str) -> tuple[int, str]:
@@ -20,13 +18,13 @@ def chaos(*options: str) -> tuple[int, str]:
     return ended.returncode, ended.stdout + ended.stderr
 
 
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres")
 @pytest.mark.parametrize(
     "options",
     [
         "--orders 36 --seed 1",
-        pytest.param("--orders 200 --seed 2 --database-faults", marks=pytest.mark.extra),
+        "--orders 200 --seed 2 --database-faults",
     ],
 )
 def test_each_order_is_shipped_or_refunded_whatever_is_killed_and_when(options: str) -> None:
@@ -35,8 +33,7 @@ def test_each_order_is_shipped_or_refunded_whatever_is_killed_and_when(options: 
     assert code == 0, said
 
 
-@pytest.mark.extra
-@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.only_on("postgres")
 def test_chaos_run_detects_deliberately_injected_bugs() -> None:
     unseen = {"was charged twice", "was shipped twice", NEITHER, NOT_TAKEN}
