@@ -33,11 +33,13 @@ REPEATED_FOLDERS = frozenset(
 )
 
 
-def databases_of(test: pytest.Function, *, repeat_all: bool = False) -> tuple[str, ...]:
-    """Return the databases on which a test runs. With `repeat_all`, only `only_on` restricts them."""
+def databases_of(test: pytest.Function, repeats: str = "marked") -> tuple[str, ...]:
+    """Return the databases on which a test runs, for a value of the option `--repeats`."""
+    if repeats == "none":
+        return databases_of(test)[:1]
     if only_on := _marked_databases(test, "only_on"):
         return only_on
-    if repeat_all:
+    if repeats == "all":
         return DATABASES
     if not uses_database(test):
         return ("sqlite",)
@@ -61,4 +63,4 @@ def _marked_databases(test: pytest.Function, name: str) -> tuple[str, ...]:
         raise pytest.UsageError(
             f"{test.nodeid} is marked {name}{marker.args}. Name one or more of {', '.join(DATABASES)}."
         )
-    return marker.args
+    return tuple(database for database in DATABASES if database in marker.args)

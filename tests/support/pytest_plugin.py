@@ -26,7 +26,10 @@ from tests.support.postgres_server import PostgresServer
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Declare the options that `tests/conftest.py` implements."""
     parser.addoption(
-        "--repeat-all", action="store_true", help="on a server, also run the tests that ask for no repeat"
+        "--repeats",
+        choices=("marked", "all", "none"),
+        default="marked",
+        help="which tests to repeat on a server; by default, those whose folder or marker asks for it",
     )
     parser.addoption(
         "--all-guarantees", action="store_true", help="fail unless a test of each guarantee passes"

@@ -1,3 +1,1 @@
 """Reasons for skips that several modules share."""
-
-NEEDS_NEW_CELERY = "needs Celery 5.7"

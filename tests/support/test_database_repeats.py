@@ -31,12 +31,20 @@ def test_folder_and_markers_choose_the_databases(folder, marks, expected):
     assert databases_of(database_test(folder, **marks)) == expected
 
 
-def test_repeat_all_runs_an_unmarked_test_everywhere():
-    assert databases_of(database_test("admin"), repeat_all=True) == DATABASES
+def test_repeating_all_runs_an_unmarked_test_everywhere():
+    assert databases_of(database_test("admin"), "all") == DATABASES
 
 
-def test_repeat_all_respects_only_on():
-    assert databases_of(database_test("admin", only_on=("mysql",)), repeat_all=True) == ("mysql",)
+def test_repeating_all_respects_only_on():
+    assert databases_of(database_test("admin", only_on=("mysql",)), "all") == ("mysql",)
+
+
+@pytest.mark.parametrize(
+    ("marks", "expected"),
+    [({}, "sqlite"), ({"only_on": ("mysql", "postgres")}, "postgres"), ({"only_on": ("mysql",)}, "mysql")],
+)
+def test_without_repeats_a_test_runs_on_the_first_of_its_databases(marks, expected):
+    assert databases_of(database_test("store", **marks), "none") == (expected,)
 
 
 @pytest.mark.parametrize("marker", ["only_on", "repeat_on"])

@@ -41,7 +41,7 @@ def test_tenants_with_their_own_schemas_are_kept_apart():
         "pytest",
         "-q",
         "--tb=short",
-        "--repeat-all",
+        "--repeats=all",
         *("-m", ""),  # also the slow tests
         "-p",
         "no:cacheprovider",

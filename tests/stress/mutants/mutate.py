@@ -1163,7 +1163,7 @@ def control(database: str, killers: Iterable[str], server: str) -> bool:
 def _pytest(mutant: Mutant, tests: list[str], folder: str, server: str) -> Result:
     command = [sys.executable, "-m", "pytest", "-q", "-x", "--tb=no", "-p", "no:cacheprovider", *tests]
     command.append("--no-migrations")  # they would take a third of a mutant's time
-    command += ["--repeat-all", "-m", ""]
+    command += ["--repeats=all", "-m", ""]
     databases = {"BACKWAVE_TEST_DATABASE": mutant.database, "BACKWAVE_TEST_POSTGRES_URL": server}
     environment = {**os.environ, **databases, "PYTHONPATH": folder}
     environment.pop("BACKWAVE_TEST_FOLDER", None)
