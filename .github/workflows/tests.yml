@@ -9,9 +9,48 @@ on:
 permissions:
   contents: read
 
+env:
+  BACKWAVE_TEST_REQUIRE_PROGRAMS: "1"
+
 jobs:
-  test:
-    name: ${{ matrix.image || matrix.database }}
+  usual:
+    name: checks, guarantees and quick tests
+    runs-on: ubuntu-latest
+    container: python:3.15-bookworm
+    timeout-minutes: 60
+    services: &mariadb
+      mariadb:
+        image: mariadb:10.11
+        env:
+          MARIADB_ALLOW_EMPTY_ROOT_PASSWORD: "1"
+        options: --health-cmd "healthcheck.sh --connect --innodb_initialized" --health-interval 5s --health-retries 20
+    env: &mariadb_url
+      BACKWAVE_TEST_MYSQL_URL: mysql://root@mariadb:3306/backwave
+    steps:
+      - uses: actions/checkout@v5
+      - &install_programs
+        run: apt-get update && apt-get install -y --no-install-recommends chromium chromium-driver pgbouncer prometheus rabbitmq-server redis-server
+      - run: make test test-quick check docs
+      - run: make test-guarantees DATABASES="sqlite mysql"
+
+  slow:
+    name: slow tests and repeats, ${{ matrix.part }}
+    runs-on: ubuntu-latest
+    container: python:3.15-bookworm
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [store, stress, worker, features, other] # SLOW_PARTS in the Makefile
+    services: *mariadb
+    env: *mariadb_url
+    steps:
+      - uses: actions/checkout@v5
+      - *install_programs
+      - run: make test-slow PART=${{ matrix.part }}
+
+  newest_servers:
+    name: the guarantees and the store on ${{ matrix.image }}
     runs-on: ubuntu-latest
     container: python:3.15-bookworm
     timeout-minutes: 45
@@ -19,64 +58,20 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { database: sqlite, targets: test test-rest test-sentry-2 test-huey-2 check docs }
-          - { database: postgres, targets: test test-rest } # The tests bring their own server.
-          - { database: mysql, targets: test-rest, image: "mariadb:10.11" }
-          - { database: mysql, targets: test-rest, image: "mariadb:lts" }
+          - { image: "mariadb:lts", health: "healthcheck.sh --connect --innodb_initialized" }
+          - { image: "mysql:lts", health: "mysqladmin ping --host 127.0.0.1" }
     services:
-      mariadb:
-        image: ${{ matrix.image }} # Without an image no service starts.
+      server:
+        image: ${{ matrix.image }}
         env:
-          MARIADB_ALLOW_EMPTY_ROOT_PASSWORD: "1"
-        options: --health-cmd "healthcheck.sh --connect --innodb_initialized" --health-interval 5s --health-retries 20
+          MYSQL_ALLOW_EMPTY_PASSWORD: "1" # MariaDB's image reads it too.
+        options: --health-cmd "${{ matrix.health }}" --health-interval 5s --health-retries 20
     env:
-      BACKWAVE_TEST_MYSQL_URL: mysql://root@mariadb:3306/backwave
+      BACKWAVE_TEST_MYSQL_URL: mysql://root@server:3306/backwave
     steps:
       - uses: actions/checkout@v5
-      - run: apt-get update && apt-get install -y --no-install-recommends chromium chromium-driver pgbouncer prometheus rabbitmq-server
-      - run: make ${{ matrix.targets }} DATABASES=${{ matrix.database }}
-
-  mysql:
-    name: the guarantees and the store on MySQL
-    runs-on: ubuntu-latest
-    container: python:3.15-bookworm
-    timeout-minutes: 45
-    services:
-      mysql:
-        image: mysql:lts
-        env:
-          MYSQL_ALLOW_EMPTY_PASSWORD: "1"
-        options: --health-cmd "mysqladmin ping --host 127.0.0.1" --health-interval 5s --health-retries 20
-    env:
-      BACKWAVE_TEST_MYSQL_URL: mysql://root@mysql:3306/backwave
-    steps:
-      - uses: actions/checkout@v5
-      - run: make test-mysql PYTEST="--part first"
-
-  versions:
-    name: Python ${{ matrix.python }}, Django ${{ matrix.django }}
-    runs-on: ubuntu-latest
-    container: python:${{ matrix.python }}
-    timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        include: # The oldest and the newest pair of noxfile.py.
-          - { python: "3.15", django: "5.2" }
-          - { python: "3.15", django: "6.1" }
-    steps:
-      - uses: actions/checkout@v5
-      - run: python -m pip install nox
-      - run: nox --error-on-missing-interpreters -s "tests-${{ matrix.python }}(django='${{ matrix.django }}')"
-
-  celery:
-    name: older versions of Celery
-    runs-on: ubuntu-latest
-    container: python:3.15-bookworm
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v5
-      - run: make test-matrix NOX="-s celery"
+      - run: make test-guarantees DATABASES=mysql
+      - run: make test-slow DATABASES=mysql PATHS="tests/store/claim tests/store/enqueue tests/store/settle"
 
   systems:
     name: ${{ matrix.system }}
@@ -102,7 +97,7 @@ jobs:
       - name: The core, the client and the fence on SQLite
         run: |
           shopt -s extglob
-          ${{ matrix.python }} -m pytest -q -n 2 -m 'not slow' tests/core tests/checks tests/operations \
+          ${{ matrix.python }} -m pytest -q -n 2 tests/core tests/checks tests/operations \
             tests/client/test_!(outbox*).py tests/store/{test_fence,claim/test_claim,settle/test_settle}.py
       - name: Real workers
         if: ${{ !cancelled() }}
