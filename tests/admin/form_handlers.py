@@ -10,9 +10,9 @@ from enum import Enum
 from typing import TYPE_CHECKING, Literal
 
 from django.db.models import TextChoices
+from django.tasks import task
 
 from django_backwave import job
-from django_backwave.compat import task
 from tests.app.models import Entry
 
 if TYPE_CHECKING:

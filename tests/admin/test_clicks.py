@@ -8,11 +8,11 @@ import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.messages import SUCCESS, WARNING
 from django.db import OperationalError, connection
+from django.tasks.signals import task_enqueued
 from django.test import Client
 
 from django_backwave import schedules
 from django_backwave.admin.common import clicks
-from django_backwave.compat import task_enqueued
 from django_backwave.core.states import JobState
 from django_backwave.models import Action, Job, Operation, Schedule
 from django_backwave.store import clicks as click_store

@@ -11,10 +11,10 @@ from zoneinfo import ZoneInfo
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.db import connections
+from django.tasks.signals import task_enqueued
 from django.test import Client
 
 from django_backwave.admin import JobAdmin
-from django_backwave.compat import task_enqueued
 from django_backwave.models import Action, Job
 from django_backwave.testing import run_jobs
 from tests.admin import form_handlers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 from datetime import UTC, datetime, timedelta
@@ -9,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.test import Client, override_settings
+from django.utils.csp import CSP
 
 from django_backwave.core.outcome import SHUTDOWN_CAUSE, Failed, timeout_outcome
 from django_backwave.core.policy import Backoff
@@ -390,3 +392,19 @@ def test_job_pages_read_from_the_configured_database(request, client_name):
 
     assert [row.pk for row in listed] == [job.pk]
     assert page.status_code == 200
+
+
+def test_every_script_and_style_sheet_of_ours_has_the_csp_nonce(superuser, settings, job):
+    settings.MIDDLEWARE = ["django.middleware.csp.ContentSecurityPolicyMiddleware", *settings.MIDDLEWARE]
+    settings.SECURE_CSP = {"default-src": [CSP.NONCE]}
+    [engine] = copy.deepcopy(settings.TEMPLATES)
+    engine["OPTIONS"]["context_processors"].append("django.template.context_processors.csp")
+    settings.TEMPLATES = [engine]
+
+    for page in [*page_urls(job), "/admin/django_backwave/", admin_url("pause", "changelist")]:
+        response = superuser.get(page)
+        [nonce] = re.findall(r"'nonce-(.+?)'", response["Content-Security-Policy"])
+        tags = re.findall(r"<(?:script|link)[^>]*django_backwave/[^>]*>", response.text)
+
+        assert [tag for tag in tags if f'nonce="{nonce}"' not in tag] == [], page
+    assert tags

@@ -9,8 +9,6 @@ BACKWAVE_TEST_STILL   the threshold max_standstill. A finding then needs no seco
 import os
 from importlib import import_module
 
-import django
-
 _base = import_module(os.environ.get("BACKWAVE_TEST_BASE", "tests.worker.settings"))
 globals().update({name: value for name, value in vars(_base).items() if name.isupper()})
 
@@ -20,8 +18,5 @@ BACKWAVE = _base.BACKWAVE | {
     "THRESHOLDS": {"max_standstill": float(os.environ.get("BACKWAVE_TEST_STILL", "120"))},
 }
 INSTALLED_APPS = [*_base.INSTALLED_APPS, "tests.alerts.support.FastAlertsConfig"]
-ADMINS = ["ada@example.com" if django.VERSION >= (6, 0) else ("Ada", "ada@example.com")]
-if django.VERSION >= (6, 1):
-    MAILERS = {"default": {"BACKEND": "tests.alerts.support.JournalEmailBackend"}}
-else:
-    EMAIL_BACKEND = "tests.alerts.support.JournalEmailBackend"
+ADMINS = ["ada@example.com"]
+MAILERS = {"default": {"BACKEND": "tests.alerts.support.JournalEmailBackend"}}

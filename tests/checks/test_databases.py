@@ -14,16 +14,14 @@ from django_backwave.checks import (
     check_databases,
     check_deployment,
     check_options,
-    check_row_locks,
 )
-from django_backwave.compat import TASKS_PACKAGE
 from django_backwave.models import Job
 from tests.support.factories import ready_job
 
 pytestmark = pytest.mark.repeat_on("postgres")
 
 
-IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 OURS = "django_backwave.BackWaveBackend"
 
 
@@ -94,21 +92,6 @@ def test_a_router_that_allows_no_tables_is_an_error(settings):
 
     assert check_ids([message]) == ["E006"]
     assert "the routers allow no migration of django_backwave there" in message.msg
-
-
-def test_a_server_without_skip_locked_is_an_error(monkeypatch):
-    features = connections["default"].features
-    monkeypatch.setattr(features, "has_select_for_update", True)
-    monkeypatch.setattr(features, "has_select_for_update_skip_locked", False)
-
-    assert check_ids(check_row_locks(databases=["default"])) == ["E007"]
-    assert check_row_locks(databases=["other"]) == []
-    assert check_row_locks(databases=None) == []
-
-
-@pytest.mark.django_db
-def test_row_lock_check_passes_on_the_test_database():
-    assert check_row_locks(databases=["default"]) == []
 
 
 @pytest.mark.only_on("mysql")

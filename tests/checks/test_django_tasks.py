@@ -10,12 +10,12 @@ import pytest
 from django.conf import UserSettingsHolder
 from django.core.checks import INFO
 from django.dispatch import Signal
+from django.tasks.signals import task_finished, task_started
 
 from django_backwave.checks import check_handlers
 from django_backwave.client import registry
-from django_backwave.compat import TASKS_PACKAGE, task_finished, task_started
 
-TASK_SOURCE = f"from {TASKS_PACKAGE} import task\n\n@task\ndef pay(): ...\n"
+TASK_SOURCE = "from django.tasks import task\n\n@task\ndef pay(): ...\n"
 
 
 @pytest.fixture
@@ -74,7 +74,7 @@ def test_task_that_names_its_backend_on_any_line_gives_no_w001(
     make_project, tmp_path, definitions, is_reported
 ):
     make_project("mysite_x.settings")
-    (tmp_path / "mysite_x" / "tasks.py").write_text(f"from {TASKS_PACKAGE} import task\n\n{definitions}\n")
+    (tmp_path / "mysite_x" / "tasks.py").write_text(f"from django.tasks import task\n\n{definitions}\n")
 
     assert modules_in_w001() == (["mysite_x.tasks"] if is_reported else [])
 

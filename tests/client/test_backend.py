@@ -9,6 +9,10 @@ from uuid import UUID
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
+from django.tasks import TaskResultStatus, task, task_backends
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
+from django.tasks.signals import logger as tasks_logger
+from django.tasks.signals import task_enqueued
 from django.test.utils import CaptureQueriesContext
 
 from django_backwave import (
@@ -22,17 +26,6 @@ from django_backwave import (
 from django_backwave.client import results as results_module
 from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import aenqueue_many
-from django_backwave.compat import (
-    TASKS_PACKAGE,
-    InvalidTask,
-    TaskResultDoesNotExist,
-    TaskResultMismatch,
-    TaskResultStatus,
-    task,
-    task_backends,
-    task_enqueued,
-    tasks_logger,
-)
 from django_backwave.conf import jobs_database
 from django_backwave.exceptions import ForeignTransaction, InvalidArguments, InvalidJob
 from django_backwave.models import Job
@@ -40,7 +33,7 @@ from tests.api import handlers
 
 pytestmark = [pytest.mark.django_db, pytest.mark.repeat_on("postgres")]
 OURS_PATH = "django_backwave.BackWaveBackend"
-IMMEDIATE = {"BACKEND": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"}
+IMMEDIATE = {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}
 
 BAD_ENQUEUES = [
     (lambda: handlers.send_receipt.enqueue(), "The arguments do not fit tests.api.handlers.send_r"),
@@ -182,7 +175,7 @@ def test_a_task_is_validated_again_when_it_is_enqueued(settings):
 
 
 def test_many_jobs_are_written_together_and_come_back_in_order():
-    count = 20 if connection.features.max_query_params == 999 else 30  # Django 5.2 on SQLite
+    count = 30
     with CaptureQueriesContext(connection) as queries:
         results = enqueue_many(handlers.echo, [((number,), {"n": number}) for number in range(count)])
 

@@ -4,9 +4,9 @@ import pickle
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from django.tasks import task
 
 from django_backwave import JobState, Limit, enqueue_many, job
-from django_backwave.compat import task
 from django_backwave.exceptions import InvalidJob, InvalidSchedule
 from django_backwave.models import Job
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs, virtual_clock

@@ -106,7 +106,7 @@ def test_tasks_of_other_backends_are_registered_with_default_options(shop):
     shop(
         "tasks",
         """
-        from django_backwave.compat import task
+        from django.tasks import task
 
         @task(priority=0)
         def pay(): ...

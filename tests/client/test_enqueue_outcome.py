@@ -23,11 +23,12 @@ from django.db import (
     connections,
     transaction,
 )
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_enqueued
 from django.test.utils import CaptureQueriesContext
 
 import django_backwave
 from django_backwave import Disposition, EnqueueOutcomeUnknown, Resolution, enqueue_many
-from django_backwave.compat import InvalidTask, task_enqueued
 from django_backwave.exceptions import (
     DuplicateKey,
     ForeignTransaction,
@@ -258,10 +259,9 @@ def test_receipts_from_a_rolled_back_nested_block_are_not_confirmed(block):
 
 
 def test_receipts_undone_by_savepoint_rollback_are_not_confirmed():
-    create = getattr(transaction, "savepoint_create", transaction.savepoint)  # its name since Django 6.1
     with django_backwave.atomic():
         first = handlers.send_receipt.enqueue(1)
-        savepoint = create()
+        savepoint = transaction.savepoint_create()
         second = handlers.send_receipt.enqueue(2)
         transaction.savepoint_rollback(savepoint)
         third = handlers.send_receipt.enqueue(3)

@@ -8,11 +8,11 @@ from dataclasses import FrozenInstanceError, replace
 import pytest
 from django.core.signing import Signer, dumps
 from django.db import connection
+from django.tasks.exceptions import TaskResultDoesNotExist
 
 from django_backwave import JobHandle, job
 from django_backwave.client.backend_lookup import default_backend
 from django_backwave.client.handles import SALT
-from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import BackWaveError, InvalidHandle, SchemaMismatch
 from django_backwave.models import Job
 from tests.api import handlers

@@ -11,13 +11,13 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 from django.http import HttpResponse
+from django.tasks.signals import task_enqueued
 from django.test import Client
 from django.urls import path
 
 from django_backwave import JobState, enqueue_many, job
 from django_backwave.client.backend_lookup import DEFAULT_BACKEND
 from django_backwave.client.jobs import BackWaveTask, aenqueue_many
-from django_backwave.compat import task_enqueued
 from django_backwave.core.keys import OnConflict, Window
 from django_backwave.exceptions import (
     BackWaveError,

@@ -10,6 +10,7 @@ import pytest
 from django.core.management import CommandError
 from django.db import OperationalError, connections, transaction
 from django.db.migrations.recorder import MigrationRecorder
+from django.tasks.exceptions import TaskResultDoesNotExist
 
 from django_backwave import (
     EnqueueOutcomeUnknown,
@@ -20,7 +21,6 @@ from django_backwave import (
     operations,
     why,
 )
-from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.core.states import JobState
 from django_backwave.exceptions import ForeignTransaction, InvalidJob, JobPruned, WaitTimeout
 from django_backwave.management.database_check import require_usable_database

@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import transaction
+from django.tasks.signals import task_enqueued
 
 from django_backwave import Backoff, JobState, PreparedEnqueue, Resolution, job
-from django_backwave.compat import TASKS_PACKAGE, task_enqueued
 from django_backwave.exceptions import (
     CannotResolve,
     InvalidArguments,
@@ -209,7 +209,7 @@ def test_prepare_refuses_invalid_arguments():
 def test_another_vendors_task_cannot_be_prepared(settings):
     settings.TASKS = {"mine": {"BACKEND": "django_backwave.BackWaveBackend", "QUEUES": []}}
     task = handlers.echo.using(backend="mine")
-    settings.TASKS = {"mine": {"BACKEND": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"}}
+    settings.TASKS = {"mine": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
     with pytest.raises(InvalidJob, match="prepare needs a task of BackWaveBackend"):
         task.prepare(7)
 

@@ -7,12 +7,13 @@ from datetime import timedelta
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.tasks import TaskResultStatus
+from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.utils import timezone
 
 from django_backwave import JobState
 from django_backwave.client import registry
 from django_backwave.client.results import STATUS_BY_STATE
-from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch, TaskResultStatus
 from django_backwave.core.actions import CancelResult
 from django_backwave.core.outcome import ErrorInfo, Failed, Released, Snoozed, Succeeded
 from django_backwave.core.protocol import Report

@@ -8,13 +8,13 @@ from io import StringIO
 import pytest
 from asgiref.sync import async_to_sync
 from django.core.management import call_command
+from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.urls import reverse
 
 from django_backwave import enqueue_many, job, operations
 from django_backwave.base.ids import new_id
 from django_backwave.client import registry
 from django_backwave.client.backend_lookup import default_backend
-from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch
 from django_backwave.core.actions import CancelResult
 from django_backwave.core.outcome import Succeeded
 from django_backwave.exceptions import BackWaveError, InvalidJob, SchemaMismatch

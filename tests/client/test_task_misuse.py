@@ -8,11 +8,11 @@ from unittest import mock
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
+from django.tasks import Task
 from django.template import Context, Template
 
 from django_backwave import job
 from django_backwave.checks import check_settings
-from django_backwave.compat import Task
 from django_backwave.exceptions import InvalidJob, InvalidStep
 from django_backwave.testing import enqueued_jobs, run_jobs
 

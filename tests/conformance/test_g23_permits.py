@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 from django.db import OperationalError, transaction
+from django.tasks.signals import task_finished
 
 from django_backwave.client.stop_switch import StopSwitch
-from django_backwave.compat import task_finished
 from django_backwave.core.outcome import (
     Cancelled,
     Failed,

@@ -10,9 +10,10 @@ from uuid import UUID
 
 import pytest
 from django.db import OperationalError, connection, transaction
+from django.tasks import task
+from django.tasks.exceptions import TaskResultDoesNotExist
 
 from django_backwave import JobState
-from django_backwave.compat import TASKS_PACKAGE, TaskResultDoesNotExist, task
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import code_in_last_column, find_code_block
@@ -41,9 +42,9 @@ class Run(models.Model):
     error = models.TextField(default="")
     {field}
 """
-TASKS = f"""
+TASKS = """
 import asyncio, pathlib, sys, time
-from {TASKS_PACKAGE} import task
+from django.tasks import task
 
 GO_FILE = pathlib.Path(__file__).with_name("go")
 
@@ -271,7 +272,7 @@ def test_the_key_drops_a_duplicate_only_while_the_task_waits(build_report):
 
 
 def test_djangos_own_backend_refuses_a_key(settings):
-    settings.TASKS = {"default": {"BACKEND": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"}}
+    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
 
     with pytest.raises(TypeError, match="key"):
         run_block("using(key=", build_report=task(invert), run=Mock(pk=2))

@@ -8,7 +8,6 @@ from datetime import timedelta
 from itertools import chain, repeat
 from unittest.mock import patch
 
-import django
 import pytest
 from django.core import mail
 from django.core.management import call_command
@@ -37,10 +36,10 @@ def sendmail():
 
 @pytest.fixture(autouse=True)
 def stored_mails(transactional_db, empty_registries, clock, tmp_path):
-    """Install the recipe with the page's settings for this version of Django, and return its manager."""
-    newer, older = (block.code for block in code_blocks(PAGE) if block.code.startswith("# settings.py"))
-    values = {"ADMINS": ["ops@example.com" if django.VERSION >= (6, 0) else ("Ops", "ops@example.com")]}
-    exec(newer if django.VERSION >= (6, 1) else older, {}, values)  # noqa: S102
+    """Install the recipe with the page's settings, and return its manager."""
+    [code] = (block.code for block in code_blocks(PAGE) if block.code.startswith("# settings.py"))
+    values = {"ADMINS": ["ops@example.com"]}
+    exec(code, {}, values)  # noqa: S102
     with installed_shop(PAGE, tmp_path) as shop, override_settings(**values):
         yield shop.models.StoredMail.objects
 

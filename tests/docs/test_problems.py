@@ -64,8 +64,7 @@ def test_every_code_of_why_has_its_entry() -> None:
 
 
 def test_every_system_check_has_its_entry() -> None:
-    # E018 looks for this id among the silenced checks.
-    named = set(find_in_source(r'"(django_backwave\.[EWI]\d+)"')) - {"django_backwave.W046"}
+    named = set(find_in_source(r'"(django_backwave\.[EWI]\d+)"'))
 
     assert documented_ids("System checks") == sorted(named)
 

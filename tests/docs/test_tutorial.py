@@ -12,7 +12,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import django
 import pytest
 
 from tests.docs import walkthrough
@@ -72,8 +71,7 @@ class TutorialRunner:
 
     def _follow(self, block: CodeBlock) -> None:
         if block.caption:
-            if "before Django 6.1" not in block.caption or django.VERSION < (6, 1):
-                walkthrough.write_block(block, self.folder)
+            walkthrough.write_block(block, self.folder)
         elif block.language == "text":
             assert self.worker
             self.worker.wait_for(block.code)

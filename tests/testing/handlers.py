@@ -8,10 +8,10 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.core.cache import cache
 from django.db import IntegrityError, connection, transaction
+from django.tasks import task
 from django.utils import translation
 
 from django_backwave import Backoff, GiveUp, JobContext, Retry, Snooze, job
-from django_backwave.compat import task
 from django_backwave.testing import clock
 from tests.app.models import Entry
 

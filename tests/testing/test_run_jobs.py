@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from django.core.cache import cache
 from django.db import IntegrityError, connection, connections, transaction
+from django.tasks.signals import task_finished, task_started
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.utils import translation
 
 from django_backwave import JobState, operations
 from django_backwave.client.backend_lookup import default_backend
-from django_backwave.compat import task_finished, task_started
 from django_backwave.exceptions import ForeignTransaction, NotAtomic, NotOnce
 from django_backwave.models import Attempt, Job
 from django_backwave.signals import job_retrying

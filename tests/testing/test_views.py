@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 from django.db import connections
+from django.tasks import task_backends
 from django.test import Client
 
-from django_backwave.compat import TASKS_PACKAGE, task_backends
 from django_backwave.testing import assert_enqueued, assert_not_enqueued, run_jobs
 from tests.testing import handlers
 from tests.testing.handlers import note, seen
@@ -58,7 +58,7 @@ def test_atomic_requests_rolls_back_a_failing_views_job_inside_the_test_transact
 def test_helpers_cover_all_backwave_aliases_and_ignore_other_backends(settings: Any) -> None:
     ours = "django_backwave.BackWaveBackend"
     settings.TASKS = {
-        "default": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"},
+        "default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"},
         "mail": {"BACKEND": ours, "QUEUES": ["mail"]},
         "feeds": {"BACKEND": ours, "QUEUES": ["feeds"]},
     }
@@ -81,7 +81,7 @@ def test_helpers_cover_all_backwave_aliases_and_ignore_other_backends(settings: 
 def test_what_a_handler_sends_to_a_dummy_backend_is_seen(settings: Any) -> None:
     settings.TASKS = {
         "default": {"BACKEND": "django_backwave.BackWaveBackend"},
-        "other": {"BACKEND": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend"},
+        "other": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"},
     }
     to_the_dummy.enqueue()
 

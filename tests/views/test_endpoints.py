@@ -6,7 +6,6 @@ import sys
 from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
-import django
 import pytest
 from django.contrib import admin
 from django.core.exceptions import ImproperlyConfigured
@@ -219,9 +218,8 @@ def test_database_outage_gives_health_503_and_up_metric_0(superuser, client, mon
         assert client.get(HEALTH).status_code == 503
         assert client.get(METRICS, headers=BEARER).status_code == 200
         assert scrape_metrics() == {"up default": 0}
-        if django.VERSION >= (6, 0):  # before, the middleware loads the user whatever the view says
-            assert superuser.get(HEALTH).status_code == 503
-            assert superuser.get(METRICS).status_code == 401  # nobody can tell whose session it is
+        assert superuser.get(HEALTH).status_code == 503
+        assert superuser.get(METRICS).status_code == 401  # nobody can tell whose session it is
 
 
 @pytest.mark.django_db(transaction=True)

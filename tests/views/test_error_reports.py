@@ -1,6 +1,5 @@
 """A failing health check mails `ADMINS` once, and not at every poll."""
 
-import django
 import pytest
 
 from django_backwave.views import error_reports, monitoring
@@ -10,7 +9,7 @@ from tests.monitoring.support import BEARER
 @pytest.fixture
 def poll(client, settings, monkeypatch, mailoutbox):
     """Give a function that polls the view, without a database, and returns the number of mails so far."""
-    settings.ADMINS = ["ops@example.com"] if django.VERSION >= (6, 0) else [("Ops", "ops@example.com")]
+    settings.ADMINS = ["ops@example.com"]
     settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
     monkeypatch.setattr(error_reports, "_reported_at", {})
 

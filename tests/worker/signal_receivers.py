@@ -1,8 +1,8 @@
 """A worker that imports this writes an entry at each start and end of a job."""
 
 from django.dispatch import receiver
+from django.tasks.signals import task_finished, task_started
 
-from django_backwave.compat import task_finished, task_started
 from tests.app.models import Entry
 
 

@@ -7,8 +7,9 @@ import threading
 from contextlib import contextmanager
 from pathlib import Path
 
+from django.tasks.signals import task_finished, task_started
+
 from django_backwave import job
-from django_backwave.compat import task_finished, task_started
 from django_backwave.signals import job_abandoned, job_retrying, job_stale
 from tests.support.processes import append_line
 

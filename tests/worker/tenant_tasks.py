@@ -14,10 +14,10 @@ from asgiref.local import Local
 from asgiref.sync import sync_to_async
 from django.db import transaction
 from django.dispatch import receiver
+from django.tasks import task
+from django.tasks.signals import task_finished, task_started
 
 from django_backwave import Snooze, job
-from django_backwave.client.jobs import BackWaveTask
-from django_backwave.compat import task, task_finished, task_started
 from django_backwave.store.settle.atomic import sqlite_writer_lock
 from tests.app.models import Entry
 from tests.support.processes import append_line, wait_until
@@ -132,15 +132,12 @@ async def cancel_all_asyncio_tasks(folder, tenant):
         each.cancel()
 
 
+@task(atomic=True)
 def write_and_fail(folder, tenant):
     Entry.objects.create(key="by the task")
     raise ValueError("no stock")
 
 
+@task(atomic=True)
 def write_atomically(folder, tenant):
     return [*active_tenants(), transaction.get_connection().in_atomic_block]
-
-
-# Django 6.0's decorator takes no further options.
-write_and_fail = BackWaveTask(func=write_and_fail, atomic=True)
-write_atomically = BackWaveTask(func=write_atomically, atomic=True)

@@ -14,13 +14,15 @@ from datetime import timedelta
 import pytest
 from django.core.cache import caches
 from django.db import transaction
+from django.tasks import TaskResultStatus
+from django.tasks.signals import logger as tasks_logger
+from django.tasks.signals import task_finished, task_started
 from django.utils.log import RequireDebugTrue
 
 from django_backwave import BackWaveBackend, JobState, Snooze
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.stop_switch import StopSwitch
-from django_backwave.compat import TaskResultStatus, task_finished, task_started, tasks_logger
 from django_backwave.core.outcome import SHUTDOWN_CAUSE, timeout_outcome
 from django_backwave.core.protocol import Report, SettleVerdict
 from django_backwave.models import Job
@@ -382,7 +384,6 @@ def use_single_log_handler(monkeypatch):
             handler.addFilter(each)
         monkeypatch.setattr(tasks_logger, "handlers", [handler])
         monkeypatch.setattr(tasks_logger, "propagate", False)
-        # The backport's has no level of its own.
         monkeypatch.setattr(tasks_logger, "level", logging.INFO)
 
     return use

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError, connection
+from django.tasks.signals import task_started
 
 from django_backwave.client import registry
 from django_backwave.client.jobs import BackWaveTask
 from django_backwave.client.stop_switch import StopSwitch
-from django_backwave.compat import task_started
 from django_backwave.core.outcome import Failed, InDoubt
 from django_backwave.core.protocol import SettleVerdict, StopReason
 from django_backwave.core.states import JobState

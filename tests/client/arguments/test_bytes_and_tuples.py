@@ -20,7 +20,7 @@ from enum import StrEnum
 from functools import wraps
 from typing import TYPE_CHECKING, Annotated, Any, Iterable, Literal, NamedTuple, NewType, Tuple, TypedDict
 from django_backwave import Secret, job
-from django_backwave.compat import task
+from django.tasks import task
 from tests.app.models import Account
 if TYPE_CHECKING:
     from collections.abc import Sequence

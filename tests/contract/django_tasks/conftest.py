@@ -9,18 +9,12 @@ from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.tasks import task, task_backends
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from django_backwave.client import registry
 from django_backwave.client.stop_switch import StopSwitch
-from django_backwave.compat import (
-    TASKS_PACKAGE,
-    BaseTaskBackend,
-    task,
-    task_backends,
-    task_enqueued,
-    task_finished,
-    task_started,
-)
 from django_backwave.store.settle.settle import settle
 from django_backwave.worker import clock
 from django_backwave.worker.reporting.reporter import Reporter
@@ -31,8 +25,8 @@ from tests.support.factories import claim
 
 BACKWAVE_BACKEND = "django_backwave.BackWaveBackend"
 BACKEND_PATHS = {
-    "immediate": f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend",
-    "dummy": f"{TASKS_PACKAGE}.backends.dummy.DummyBackend",
+    "immediate": "django.tasks.backends.immediate.ImmediateBackend",
+    "dummy": "django.tasks.backends.dummy.DummyBackend",
     "ours": BACKWAVE_BACKEND,
 }
 FUNCTIONS = {name: value for name, value in vars(handlers).items() if isinstance(value, FunctionType)}

@@ -11,12 +11,13 @@ from asgiref.sync import async_to_sync
 from django.core import checks
 from django.db import connection, transaction
 from django.http import HttpResponse
+from django.tasks import task, task_backends
+from django.tasks.exceptions import InvalidTask
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import path
 
 from django_backwave import enqueue_many
-from django_backwave.compat import InvalidTask, task, task_backends
 from django_backwave.exceptions import ForeignTransaction, InvalidJob
 from django_backwave.models import Job
 from tests.contract.django_tasks import handlers
@@ -32,7 +33,7 @@ def test_backend_can_be_created_before_the_apps_are_ready():
         from django.conf import settings
         settings.configure(TASKS={"default": {"BACKEND": "django_backwave.BackWaveBackend",
                                               "OPTIONS": {"max_attempts": 3}}})
-        from django_backwave.compat import task, task_backends
+        from django.tasks import task, task_backends
         from django_backwave import Backoff, job
         backend = task_backends["default"]
         assert all((backend.supports_defer, backend.supports_async_task, backend.supports_priority,
@@ -45,34 +46,23 @@ def test_backend_can_be_created_before_the_apps_are_ready():
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def stderr_without_backport(start):
-    code = f"""if True:
-        import sys
+def test_djangos_check_of_the_backends_is_registered_before_any_task_is_imported():
+    code = """if True:
         import django
         from django.conf import settings
-        from django.core.management import execute_from_command_line
+        from django.core.checks.registry import registry
         settings.configure(INSTALLED_APPS=["django_backwave"])
-        django.VERSION, sys.modules["django_tasks"] = (5, 2, 0, "final", 0), None
-        {start}
+        django.setup()
+        assert "django.tasks.checks" in {check.__module__ for check in registry.get_checks()}
     """
-    failed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
-    assert failed.returncode == 1
-    return failed.stderr.splitlines()
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
-def test_missing_backport_prints_one_line_in_commands_and_raises_in_setup():
-    [said] = stderr_without_backport("execute_from_command_line(['manage.py', 'migrate'])")
-    assert said.startswith("On Django 5.2, install django-backwave with its extra [django52]")
-
-    assert stderr_without_backport("django.setup()")[-1].endswith(f".ImproperlyConfigured: {said}")
-
-
-def test_backend_check_runs_without_django_tasks_in_installed_apps(settings, monkeypatch):
+def test_backend_check_runs_once(settings, monkeypatch):
     settings.TASKS = {"default": {"BACKEND": BACKWAVE_BACKEND}}
     found = checks.Warning("from the backend")
     monkeypatch.setattr(type(task_backends["default"]), "check", lambda *_, **__: [found])
 
-    assert "django_tasks" not in settings.INSTALLED_APPS
     assert checks.run_checks(databases=[]).count(found) == 1
 
 
@@ -112,7 +102,7 @@ def test_worker_signals_report_the_backend_alias_that_has_the_queue(
     }
     add = task(FUNCTIONS["add"])
     told = []
-    from django_backwave.compat import task_enqueued, task_finished, task_started
+    from django.tasks.signals import task_enqueued, task_finished, task_started
 
     def receive(task_result, **_):
         told.append((task_result.backend, task_result.task.backend))

@@ -12,15 +12,16 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 import pytest
+from django.tasks import task
+from django.tasks.exceptions import InvalidTask
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy
 
-from django_backwave.compat import TASKS_PACKAGE, InvalidTask, task
 from django_backwave.testing import run_jobs
 from tests.docs.code_blocks import DOCS
 
 OURS = "django_backwave.BackWaveBackend"
-IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 LISTED_DIFFERENCES = (DOCS / "django-tasks-db.md").read_text().partition("## What else differs")[2]
 
 Point = namedtuple("Point", "x y")

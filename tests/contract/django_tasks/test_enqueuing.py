@@ -8,16 +8,10 @@ from datetime import UTC, datetime
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.tasks import Task, TaskResult, TaskResultStatus, task, task_backends
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import logger as tasks_logger
 
-from django_backwave.compat import (
-    InvalidTask,
-    Task,
-    TaskResult,
-    TaskResultStatus,
-    task,
-    task_backends,
-    tasks_logger,
-)
 from tests.contract.django_tasks import handlers
 
 LATER = datetime(2030, 1, 1, tzinfo=UTC)

@@ -6,9 +6,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from asgiref.sync import async_to_sync
+from django.tasks import TaskResultStatus
+from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 
 from django_backwave import CancelResult, JobState
-from django_backwave.compat import TaskResultDoesNotExist, TaskResultMismatch, TaskResultStatus
 from django_backwave.core.actions import RequeueResult
 from django_backwave.core.outcome import (
     TIMED_OUT_CLASS,

@@ -4,16 +4,17 @@ import contextvars
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.tasks import task
+from django.tasks.signals import task_finished, task_started
 from django.utils import translation
 
 from django_backwave import job
 from django_backwave.client import outbox
-from django_backwave.compat import TASKS_PACKAGE, task, task_finished, task_started
 from django_backwave.testing import run_jobs
 from django_backwave.worker.running import inline_signals
 
 OURS = "django_backwave.BackWaveBackend"
-IMMEDIATE = f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend"
+IMMEDIATE = "django.tasks.backends.immediate.ImmediateBackend"
 tenant = contextvars.ContextVar("tenant", default="nobody")
 
 

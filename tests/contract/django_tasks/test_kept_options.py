@@ -3,10 +3,11 @@
 from datetime import timedelta
 
 import pytest
+from django.tasks import task
+from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 
 from django_backwave import enqueue_many, job
-from django_backwave.compat import task, task_finished, task_started
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-import django
 import pytest
+from django.tasks import task
+from django.tasks.exceptions import InvalidTaskBackend
 
 from django_backwave import Backoff, job
-from django_backwave.compat import InvalidTaskBackend, task
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from tests.contract.django_tasks.conftest import BACKEND_PATHS, BACKWAVE_BACKEND, FUNCTIONS
 
-#: On Django 6.0 its decorator takes no option of a backend's own.
-DECORATORS = [job] if (6, 0) <= django.VERSION < (6, 1) else [job, task]
 GIVEN = {
     "name": "add-up",
     "max_attempts": 3,
@@ -30,7 +28,7 @@ def backend_settings(**options):
     return {"BACKEND": BACKWAVE_BACKEND, "QUEUES": [], "OPTIONS": options}
 
 
-@pytest.fixture(params=DECORATORS, ids=lambda decorator: decorator.__name__)
+@pytest.fixture(params=[job, task], ids=lambda decorator: decorator.__name__)
 def decorate_handler(request):
     """Return one decorator after the other, applied to a handler with options."""
 

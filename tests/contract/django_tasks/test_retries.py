@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from django.tasks import TaskResultStatus
+from django.tasks.signals import task_finished, task_started
 
 from django_backwave import JobState
-from django_backwave.compat import TaskResultStatus, task_finished, task_started
 from django_backwave.models import Job
 from tests.contract.django_tasks.conftest import WORKER, run_due_jobs
 

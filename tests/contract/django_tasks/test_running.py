@@ -6,8 +6,10 @@ import logging
 import sys
 
 import pytest
+from django.tasks import TaskResultStatus
+from django.tasks.signals import logger as tasks_logger
+from django.tasks.signals import task_finished
 
-from django_backwave.compat import TaskResultStatus, task_finished, tasks_logger
 from tests.contract.django_tasks.conftest import run_due_jobs
 
 pytestmark = pytest.mark.parametrize("backend", ["immediate", "ours"], indirect=True)

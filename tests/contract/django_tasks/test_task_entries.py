@@ -5,11 +5,11 @@ from dataclasses import replace
 from datetime import timedelta
 
 import pytest
+from django.tasks.exceptions import InvalidTaskBackend
 
 from django_backwave import Limit, job
 from django_backwave.checks import check_handlers, check_options
 from django_backwave.client.jobs import BackWaveTask
-from django_backwave.compat import TASKS_PACKAGE, InvalidTaskBackend
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock
@@ -106,7 +106,7 @@ def test_using_beats_the_entry_also_in_copies(set_entries, define_task):
 
 
 def test_djangos_own_backend_ignores_the_entries(set_entries, define_task):
-    set_entries({ADD: {"max_attempts": 2}}, backend=f"{TASKS_PACKAGE}.backends.immediate.ImmediateBackend")
+    set_entries({ADD: {"max_attempts": 2}}, backend="django.tasks.backends.immediate.ImmediateBackend")
 
     assert define_task("add").enqueue(1, 2).return_value == 3
 

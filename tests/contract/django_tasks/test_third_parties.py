@@ -17,12 +17,13 @@ from functools import wraps
 
 import pytest
 from django.db import connections
+from django.tasks import Task, TaskResult, task_backends
+from django.tasks.signals import task_enqueued
 from django.utils.module_loading import import_string
 
 from django_backwave import job
 from django_backwave.checks import check_handlers
 from django_backwave.client import registry
-from django_backwave.compat import Task, TaskResult, task_backends, task_enqueued
 from django_backwave.models import Job
 from tests.contract.django_tasks.conftest import FUNCTIONS, run_due_jobs
 

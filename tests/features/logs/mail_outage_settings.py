@@ -12,7 +12,7 @@ from tests.features.logs.settings import *  # noqa: F403
 
 
 class FailingMailHandler(AdminEmailHandler):
-    """Raises on every version of Django, as the real one does with `MAILERS`."""
+    """Raises, as the real one does with `MAILERS`."""
 
     def emit(self, record):
         raise getattr(builtins, os.environ["BACKWAVE_TEST_ERROR"])("the mail server is down")

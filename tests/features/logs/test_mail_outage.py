@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 from django.db import DatabaseError, connection, transaction
+from django.tasks.signals import task_finished
 
 from django_backwave import JobState
-from django_backwave.compat import task_finished
 from django_backwave.features.logs.handler_errors import surviving_log_handler_errors
 from django_backwave.logs import get_logger
 from django_backwave.models import Job

@@ -24,9 +24,9 @@ from pathlib import Path
 from django.conf import settings
 from django.db import connection, transaction
 from django.dispatch import receiver
+from django.tasks.signals import task_finished
 
 from django_backwave import GiveUp, Limit, Retry, SlowDown, Snooze, job
-from django_backwave.compat import task_finished
 from django_backwave.core.driver import held_attempts
 from django_backwave.features.runners import fork_server, parent_execution, parent_watchdog, pool, runner
 from django_backwave.signals import job_retrying, job_stale, runner_started, runner_stopping

@@ -6,9 +6,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from django.contrib.auth.models import User
+from django.tasks import task
 
 from django_backwave import job, schedules
-from django_backwave.compat import task
 from django_backwave.exceptions import InvalidSchedule
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs, virtual_clock

@@ -6,9 +6,9 @@ from datetime import timedelta
 from pathlib import Path
 
 from django.dispatch import receiver
+from django.tasks.signals import task_enqueued
 
 from django_backwave import schedule
-from django_backwave.compat import task_enqueued
 from django_backwave.features.schedules import builds_in_progress
 from tests.features.schedules.handlers import tick
 from tests.support.processes import wait_until

@@ -7,10 +7,10 @@ from importlib import import_module
 from io import StringIO
 
 import pytest
+from django.tasks.signals import logger as tasks_logger
 
 from django_backwave import Secret, send_event
 from django_backwave.base import masking
-from django_backwave.compat import tasks_logger
 from django_backwave.exceptions import FailedWithSecret
 from django_backwave.models import Job, Mark
 from django_backwave.testing import run_jobs

@@ -14,7 +14,6 @@ from django.urls import reverse
 from django_backwave import JobState, PreparedEnqueue, Secret, operations, schedules, why
 from django_backwave.base import encryption
 from django_backwave.checks import check_handlers, check_settings
-from django_backwave.compat import TASKS_PACKAGE
 from django_backwave.exceptions import InvalidArguments, MissingEncryptionKey
 from django_backwave.management.manifest.parameters import find_parameter_breaking_changes, parameter_types_of
 from django_backwave.models import Job, Schedule
@@ -131,9 +130,7 @@ def test_decorator_that_adds_an_argument_needs_the_secret_named_or_wrapped(jobs,
 
 def test_plain_task_with_a_secret_is_refused_and_reported(write_module, settings):
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
-    source = (
-        f"from {TASKS_PACKAGE} import task\nfrom django_backwave import Secret\n@task\ndef f(a: Secret): ..."
-    )
+    source = "from django.tasks import task\nfrom django_backwave import Secret\n@task\ndef f(a: Secret): ..."
 
     with pytest.raises(InvalidArguments, match="@job"):
         import_module(write_module(source)).f.enqueue(MARKER)

@@ -315,7 +315,7 @@ def test_process_without_keys_takes_text_for_a_failing_import_beside_secret(defi
 def test_check_refuses_a_plain_task_with_an_imported_alias_of_secret(write_module, settings):
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
     statement = f"from {write_module('from django_backwave import Secret as Token')} import Token"
-    header = "from django_backwave.compat import task as job"
+    header = "from django.tasks import task as job"
     name = write_module(handler_source("Token", header=header, for_type_checkers=statement))
     import_module(name).handler.enqueue(None)
 
@@ -326,7 +326,7 @@ def test_check_refuses_a_plain_task_with_an_imported_alias_of_secret(write_modul
 
 def test_plain_task_takes_text_for_a_missing_name(write_module, settings):
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
-    source = handler_source("Token", header="from django_backwave.compat import task as job")
+    source = handler_source("Token", header="from django.tasks import task as job")
 
     assert import_module(write_module(source)).handler.enqueue("text").args == ["text"]
 
@@ -336,9 +336,7 @@ def test_plain_task_refuses_text_only_for_the_name_secret(write_module, settings
     if not has_keys:
         use_keys(settings)
     settings.TASKS = {"default": {"BACKEND": "django_backwave.BackWaveBackend"}}
-    source = handler_source(
-        "Secret | None, note: Note", header="from django_backwave.compat import task as job"
-    )
+    source = handler_source("Secret | None, note: Note", header="from django.tasks import task as job")
     handler = import_module(write_module(source)).handler
 
     with pytest.raises(InvalidArguments, match="outside TYPE_CHECKING"):

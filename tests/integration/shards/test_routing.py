@@ -10,6 +10,7 @@ import pytest
 from django.contrib.auth.models import User
 from django.core.checks import run_checks
 from django.db import OperationalError, connections, transaction
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.template import Context, Template
 from django.test import Client, TestCase
 from django.test.utils import CaptureQueriesContext
@@ -30,7 +31,6 @@ from django_backwave import (
 from django_backwave.amqp import on_message
 from django_backwave.base.ids import new_id
 from django_backwave.checks.databases import check_databases
-from django_backwave.compat import TaskResultDoesNotExist
 from django_backwave.exceptions import (
     ForeignTransaction,
     InvalidJob,

@@ -8,9 +8,10 @@ from datetime import timedelta
 import pytest
 from django.contrib.auth.models import User
 from django.db import OperationalError, connections, transaction
+from django.tasks import task
+from django.tasks.signals import task_enqueued
 
 from django_backwave import current_shard, enqueue_many, job, on_shard, schedules, send_event, why
-from django_backwave.compat import task, task_enqueued
 from django_backwave.core.latches import Parent
 from django_backwave.exceptions import (
     DuplicateKey,

@@ -2,7 +2,8 @@
 
 import sys
 
-from django_backwave.compat import task_enqueued, task_finished, task_started
+from django.tasks.signals import task_enqueued, task_finished, task_started
+
 from django_backwave.signals import job_abandoned, job_retrying
 from tests.integration.tenants.support import active_tenant
 

@@ -7,12 +7,12 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, transaction
+from django.tasks.signals import task_finished
 
 from django_backwave import JobState, PreparedEnqueue, enqueue_many, operations
 from django_backwave.amqp import publish
 from django_backwave.base import tenants
 from django_backwave.checks import check_settings
-from django_backwave.compat import task_finished
 from django_backwave.models import Job
 from django_backwave.testing import run_jobs
 from tests.integration.tenants import jobs

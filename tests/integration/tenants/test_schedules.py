@@ -4,9 +4,9 @@ import pickle
 from datetime import timedelta
 
 import pytest
+from django.tasks.signals import task_enqueued
 
 from django_backwave import schedules
-from django_backwave.compat import task_enqueued
 from django_backwave.exceptions import DuplicateKey, InvalidSchedule, ScheduleNotFound
 from django_backwave.features.schedules.declared import find_declared_schedule
 from django_backwave.models import Schedule

@@ -8,7 +8,6 @@ import inspect
 import time
 from collections import Counter
 
-import django
 import pytest
 from django.db import connection
 
@@ -24,8 +23,7 @@ USUAL = {
     "store.postgres.scan.scan": 60,
     "store.maintenance.sweep_precheck.find_pending_work": 15,
     "store.operate.pause.read_pauses": 12,
-    # Before 6.0, Django wraps each `bulk_create` in a transaction.
-    "store.running.heartbeat.register_worker": 6 if django.VERSION >= (6, 0) else 18,
+    "store.running.heartbeat.register_worker": 6,
     "store.latches.stranded_children._find_stranded_children": 1,
     "store.latches.stranded_children._end_of_batch": 1,
     "amqp.reads.find_sequences_without_job": 1,

@@ -7,11 +7,8 @@ import pkgutil
 from contextlib import contextmanager
 from tempfile import TemporaryDirectory
 
-import django
 from django.core.management import call_command
 from django.db import connection, connections
-from django.db.migrations.executor import MigrationExecutor
-from django.db.migrations.loader import MigrationLoader
 
 from django_backwave import migrations
 
@@ -55,21 +52,10 @@ def database_at(migration):
 
 def migrate(*target, using=OLD_ALIAS, **options):
     """Run `migrate` for this app, and return what it printed."""
-    if django.VERSION < (6, 0) and target and target[0] != "zero":
-        _apply_first_unsquashed_migration(using)
     printed = io.StringIO()
     options = {"stdout": printed, "skip_checks": True, **options}
     call_command("migrate", "django_backwave", *target, database=using, **options)
     return printed.getvalue()
-
-
-def _apply_first_unsquashed_migration(using):
-    """Apply the first migration: Django 5.2 can't take an empty database into the middle of a squash."""
-    executor = MigrationExecutor(connections[using])
-    first = ("django_backwave", MIGRATION_NAMES[0])
-    if first not in executor.loader.applied_migrations:
-        executor.loader = MigrationLoader(connections[using], replace_migrations=False)
-        executor.migrate([first])
 
 
 def query_value(using, sql):

@@ -8,11 +8,11 @@ from uuid import UUID
 
 import pytest
 from django.db import Error, connection
+from django.tasks.exceptions import InvalidTask, InvalidTaskBackend
 from hypothesis import given
 from hypothesis import strategies as st
 
 from django_backwave import Backoff, enqueue_many, operations
-from django_backwave.compat import InvalidTask, InvalidTaskBackend
 from django_backwave.exceptions import InvalidJob
 from django_backwave.models import Job, Tag
 from tests.api.handlers import echo

@@ -4,9 +4,10 @@ import logging
 import os
 
 from django.conf import settings
+from django.tasks import task
+from django.tasks.signals import task_finished
 
 from django_backwave import job
-from django_backwave.compat import task, task_finished
 from django_backwave.worker.reporting import mail_sender
 from tests.support.processes import append_line, wait_until
 

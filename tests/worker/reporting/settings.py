@@ -10,7 +10,6 @@ import logging
 import os
 from pathlib import Path
 
-import django
 from django.core.mail.backends.base import BaseEmailBackend
 
 from tests.support.processes import append_line, wait_until
@@ -36,11 +35,8 @@ class WaitingLogHandler(logging.Handler):
         wait_for_go_file()
 
 
-ADMINS = ["ops@example.com" if django.VERSION >= (6, 0) else ("Ops", "ops@example.com")]
-if django.VERSION >= (6, 1):
-    MAILERS = {"default": {"BACKEND": f"{__name__}.JournalBackend"}}
-else:
-    EMAIL_BACKEND = f"{__name__}.JournalBackend"
+ADMINS = ["ops@example.com"]
+MAILERS = {"default": {"BACKEND": f"{__name__}.JournalBackend"}}
 
 BACKWAVE["MODULES"].insert(0, "tests.worker.reporting.handlers")  # noqa: F405 - before the overrides
 
@@ -77,7 +73,7 @@ LOGGING_BY_NAME = {
     "customers silenced": {
         "loggers": {"shop": {"level": "INFO"}, "shop.customers": {"handlers": [], "propagate": False}},
     },
-    "tasks logger named": _ROOT_AT_INFO | {"loggers": {"django.tasks": {}, "django_tasks": {}}},
+    "tasks logger named": _ROOT_AT_INFO | {"loggers": {"django.tasks": {}}},
 }
 if _chosen := LOGGING_BY_NAME[os.environ.get("BACKWAVE_TEST_LOGGING", "default")]:
     LOGGING = {"version": 1, "disable_existing_loggers": False, **_chosen}

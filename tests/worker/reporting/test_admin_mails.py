@@ -6,13 +6,12 @@ import queue
 import signal
 from logging.handlers import QueueHandler, QueueListener
 
-import django
 import pytest
+from django.tasks.signals import logger as tasks_logger
 from django.utils.log import AdminEmailHandler
 
 from django_backwave import JobState, operations
 from django_backwave.base.internal_signals import GivenUpJob
-from django_backwave.compat import tasks_logger
 from django_backwave.core import celery
 from django_backwave.features.logs.record_masking import mask_record
 from django_backwave.worker.reporting import admin_mails
@@ -95,7 +94,7 @@ def test_celery_task_whose_worker_died_sends_no_mail(tmp_path):
 @pytest.fixture
 def use_handlers(settings, monkeypatch):
     """Return a function that gives the loggers of tasks these handlers, and no others."""
-    settings.ADMINS = ["ops@example.com" if django.VERSION >= (6, 0) else ("Ops", "ops@example.com")]
+    settings.ADMINS = ["ops@example.com"]
     settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
 
     def use(*handlers):

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 from django.core.management import call_command
 from django.core.management.color import no_style
+from django.tasks.signals import logger as tasks_logger
 
 from django_backwave import JobState
 from django_backwave.client.stop_switch import StopSwitch
-from django_backwave.compat import tasks_logger
 from django_backwave.core.protocol import SettleVerdict
 from django_backwave.features.logs.levels import restoring_levels
 from django_backwave.management.console import log_to_console

@@ -8,7 +8,6 @@ import weakref
 from contextvars import ContextVar, copy_context
 from types import SimpleNamespace
 
-import django
 import pytest
 from django.core import mail
 from django.core.mail.backends import locmem
@@ -45,7 +44,7 @@ def server(settings, monkeypatch):
     monkeypatch.setattr(clock, "monotonic", lambda: server.now)
     monkeypatch.setattr(mail_sender, "LAST_WRITE_SECONDS", WAIT_TIMEOUT)
     for name, address in {"ADMINS": "ops@example.com", "MANAGERS": "boss@example.com"}.items():
-        setattr(settings, name, [address if django.VERSION >= (6, 0) else ("", address)])
+        setattr(settings, name, [address])
     settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
     return server
 

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 
 import pytest
 from django.db import connection, connections, transaction
+from django.tasks.signals import task_finished
 
 from django_backwave.client.stop_switch import StopSwitch
-from django_backwave.compat import task_finished
 from django_backwave.core.outcome import BUSY_CAUSE, Cancelled, Released
 from django_backwave.core.protocol import SettleVerdict, StopReason
 from django_backwave.core.states import JobState

@@ -8,7 +8,6 @@ from django.db import connection, connections, transaction
 
 from django_backwave import job
 from django_backwave.amqp import on_message, receivers
-from django_backwave.checks import check_handlers
 from django_backwave.client import builtin_jobs
 from django_backwave.store.common import permits
 from django_backwave.store.enqueue.enqueue import insert_one
@@ -200,31 +199,6 @@ class TestRaisedLevel:
         run_job(call_in_own_transaction, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
 
         assert logged(caplog, "raised_isolation") == []
-
-
-class TestCheck:
-    def errors(self, options):
-        with changed_options(options):
-            return [each.msg for each in check_handlers() if each.id == "django_backwave.E018"]
-
-    def test_it_fails_at_repeatable_read_while_the_retired_check_is_silenced(self, settings):
-        assert self.errors(level_option("REPEATABLE READ")) == []
-        settings.SILENCED_SYSTEM_CHECKS = ["django_backwave.W046"]
-
-        [text] = self.errors(level_option("REPEATABLE READ"))
-
-        assert "runs at REPEATABLE READ" in text
-        assert self.errors({}) == self.errors(level_option("SERIALIZABLE")) == []
-
-    def test_a_level_in_the_servers_options_counts_unless_django_overrides_it(self, settings):
-        settings.SILENCED_SYSTEM_CHECKS = ["django_backwave.W046"]
-        options = {
-            "postgresql": {"options": r"-c default_transaction_isolation=repeatable\ read"},
-            "mysql": {"init_command": "SET tx_isolation = 'REPEATABLE READ'", "isolation_level": None},
-        }[connection.vendor]
-
-        assert len(self.errors(options)) == 1
-        assert self.errors(options | level_option("READ COMMITTED")) == []
 
 
 @pytest.mark.parametrize("level", STRICT_LEVELS)

@@ -778,8 +778,7 @@ def test_an_enqueue_costs_a_few_statements(prepared, options, most, count_statem
 
 @pytest.mark.django_db(transaction=True)
 def test_query_count_does_not_grow_with_the_number_of_keys(count_statements):
-    most = 20 if connection.features.max_query_params == 999 else 100  # Django 5.2 on SQLite
-    few, many = ([keyed_job(f"{size}-{n}") for n in range(size)] for size in (3, most))
+    few, many = ([keyed_job(f"{size}-{n}") for n in range(size)] for size in (3, 100))
 
     assert count_statements(lambda: enqueue(*many)) == count_statements(lambda: enqueue(*few))
     again = [job._replace(id=UUID(int=n + 1)) for n, job in enumerate(many)]
