@@ -18,6 +18,7 @@ from django.tasks import task
 from django.tasks.signals import task_finished, task_started
 
 from django_backwave import Snooze, job
+from django_backwave.client.jobs import BackWaveTask
 from django_backwave.store.settle.atomic import sqlite_writer_lock
 from tests.app.models import Entry
 from tests.support.processes import append_line, wait_until
@@ -132,12 +133,15 @@ async def cancel_all_asyncio_tasks(folder, tenant):
         each.cancel()
 
 
-@task(atomic=True)
 def write_and_fail(folder, tenant):
     Entry.objects.create(key="by the task")
     raise ValueError("no stock")
 
 
-@task(atomic=True)
 def write_atomically(folder, tenant):
     return [*active_tenants(), transaction.get_connection().in_atomic_block]
+
+
+# Some workers import this module under Django's own backend, where @task takes no further options.
+write_and_fail = BackWaveTask(func=write_and_fail, atomic=True)
+write_atomically = BackWaveTask(func=write_atomically, atomic=True)
