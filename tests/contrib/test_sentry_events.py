@@ -4,7 +4,6 @@ import json
 from collections import Counter
 
 import pytest
-import sentry_sdk
 
 from django_backwave.core.policy import Backoff
 from django_backwave.core.states import JobState
@@ -86,10 +85,10 @@ def test_a_runner_reports_the_real_exception_and_its_worker_a_crash():
     assert not frames_with_secret(found)
 
 
-def test_without_the_hook_only_sentry_2_creates_events_and_none_leaks_arguments():
-    expected, found = run_jobs_and_collect_events(WITHOUT_HOOK)
+def test_without_the_hook_sentry_creates_no_events():
+    _, found = run_jobs_and_collect_events(WITHOUT_HOOK)
 
-    assert len(found) > len(expected) if sentry_sdk.VERSION.startswith("2.") else not found
+    assert not found
     assert not frames_with_secret(found)
 
 

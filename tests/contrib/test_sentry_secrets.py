@@ -17,7 +17,7 @@ from queue import SimpleQueue
 import pytest
 import sentry_sdk
 from django.db import transaction
-from sentry_sdk.consts import DEFAULT_OPTIONS
+from sentry_sdk import logger as sentry_logger
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.integrations.stdlib import StdlibIntegration
 from sentry_sdk.integrations.threading import ThreadingIntegration
@@ -34,11 +34,6 @@ from tests.integration.personal_data.support import MARKER, OLD_KEY
 pytestmark = [pytest.mark.django_db, pytest.mark.only_on("sqlite")]
 
 logger = logging.getLogger("shop")
-
-#: Options for each way in which the installed SDK can send spans and logs.
-OPTIONS = [{"enable_logs": True} if "enable_logs" in DEFAULT_OPTIONS else {}]
-if sentry_sdk.VERSION.startswith("2.") and "trace_lifecycle" in DEFAULT_OPTIONS:
-    OPTIONS.append({"trace_lifecycle": "stream"})
 
 
 class Envelopes(sentry_sdk.Transport):
@@ -59,8 +54,8 @@ class Envelopes(sentry_sdk.Transport):
         return [json.loads(line) for line in self.text("event").splitlines()]
 
 
-@pytest.fixture(params=OPTIONS, ids=lambda options: "-".join(options))
-def start_sentry(request, monkeypatch, settings):
+@pytest.fixture
+def start_sentry(monkeypatch, settings):
     settings.BACKWAVE = {"AROUND": ["django_backwave.contrib.sentry.around"], "ENCRYPTION_KEYS": [OLD_KEY]}
 
     def start(**options):
@@ -74,7 +69,7 @@ def start_sentry(request, monkeypatch, settings):
                 StdlibIntegration(),
                 ThreadingIntegration(),
             ],
-            **request.param | options,
+            **options,
         )
         monkeypatch.setattr(sentry_sdk.Scope.get_global_scope(), "client", client)
         return sent
@@ -159,18 +154,8 @@ def call_webhook_in_a_thread(text):
         pool.submit(capture_exception, text).result()
 
 
-def is_streaming():
-    options = sentry_sdk.get_client().options
-    return not sentry_sdk.VERSION.startswith("2.") or options.get("trace_lifecycle") == "stream"
-
-
-def start_span(name, **options):
-    return (sentry_sdk.traces.start_span if is_streaming() else sentry_sdk.start_span)(name=name, **options)
-
-
 def run_program_under_a_root_span(text):
-    root = start_span("own", parent_span=None) if is_streaming() else sentry_sdk.start_transaction(name="own")
-    with root, ThreadPoolExecutor() as pool:
+    with sentry_sdk.traces.start_span("own", parent_span=None), ThreadPoolExecutor() as pool:
         pool.submit(run_program, text).result()
 
 
@@ -234,7 +219,7 @@ def test_a_job_is_reported_without_its_secret(task, use, start_sentry):
     run_jobs(raise_errors=False)
 
     assert MARKER not in sent.text()
-    assert f"run {task.job_name}" in sent.text("span", "transaction")
+    assert f"run {task.job_name}" in sent.text("span")
     assert "about to use it" in str(sent.events()[-1]["breadcrumbs"])
 
 
@@ -274,7 +259,7 @@ def test_a_later_job_without_a_secret_keeps_its_variables_breadcrumbs_and_spans(
     event = sent.events()[-1]
     assert "plain-text" in str(event["breadcrumbs"])
     assert "plain-text" in event["exception"]["values"][0]["stacktrace"]["frames"][-1]["vars"]["text"]
-    assert "plain-text" in sent.text("span", "transaction")
+    assert "plain-text" in sent.text("span")
 
 
 def test_the_projects_own_callback_still_runs_once_for_each_breadcrumb(start_sentry):
@@ -301,10 +286,7 @@ def remove_thread_name(span, hint):
     ids=["removes-a-key", "returns-none", "returns-no-span", "raises"],
 )
 def test_a_span_has_no_secret_whatever_the_projects_callback_does(callback, start_sentry):
-    if "before_send_span" not in DEFAULT_OPTIONS:
-        pytest.skip("this SDK has no callback for spans")
-    streaming = {"trace_lifecycle": "stream"} if sentry_sdk.VERSION.startswith("2.") else {}
-    sent = start_sentry(before_send_span=callback, **streaming)
+    sent = start_sentry(before_send_span=callback)
     with_argument.enqueue("run_program", MARKER)
 
     run_jobs(raise_errors=False)
@@ -329,25 +311,7 @@ def test_the_projects_callback_for_events_finds_the_keys_that_are_removed(start_
     assert "was refused" in sent.events()[0]["logentry"]["message"]
 
 
-def test_the_projects_callback_for_transactions_finds_the_keys_that_are_removed(start_sentry):
-    def before_send_transaction(event, hint):
-        for span in event["spans"]:
-            del span["data"]["thread.name"]
-        return event
-
-    # SDK 3 has no transactions, so there only the attempt's spans are checked.
-    options = {"before_send_transaction": before_send_transaction}
-    sent = start_sentry(**options if "before_send_transaction" in DEFAULT_OPTIONS else {})
-    with_argument.enqueue("run_program", MARKER)
-
-    run_jobs(raise_errors=False)
-
-    assert MARKER not in sent.text()
-    assert f"run {with_argument.job_name}" in sent.text("span", "transaction")
-
-
 def test_a_secret_that_the_projects_callback_adds_to_a_log_entry_is_masked(start_sentry):
-    sentry_logger = pytest.importorskip("sentry_sdk.logger")
     sent = start_sentry(before_send_log=lambda log, hint: log | {"body": f"changed {MARKER}"})
 
     run_in_job(with_secret_call, lambda text: sentry_logger.info("hello"))
@@ -439,7 +403,7 @@ def test_a_pools_span_that_ends_after_the_attempt_has_no_secret(pool, start_sent
     sent, spans = start_sentry(), []
 
     run_in_job(with_plain_call, partial(pool.call, len))
-    run_in_job(with_secret_call, lambda text: spans.append(pool.call(start_span, text)))
+    run_in_job(with_secret_call, lambda text: spans.append(pool.call(sentry_sdk.traces.start_span, text)))
     pool.call(spans[0].__enter__().__exit__, None, None, None)
 
     assert MARKER not in sent.text()
@@ -469,7 +433,7 @@ def test_a_running_jobs_trace_has_no_secret_of_a_job_that_shares_its_pool(pool, 
     run_in_job(with_plain_call, handler)
 
     assert MARKER not in sent.text()
-    assert "plain-text" in sent.text("span", "transaction")
+    assert "plain-text" in sent.text("span")
 
 
 def test_a_thread_that_outlives_the_attempt_sends_no_secret(start_sentry):
@@ -498,4 +462,4 @@ def test_a_job_keeps_its_details_while_another_attempt_has_a_secret(start_sentry
     event = sent.events()[-1]
     assert "plain-text" in str(event["breadcrumbs"])
     assert "plain-text" in event["exception"]["values"][0]["stacktrace"]["frames"][-1]["vars"]["text"]
-    assert "plain-text" in sent.text("span", "transaction")
+    assert "plain-text" in sent.text("span")

@@ -43,7 +43,6 @@ pytestmark = pytest.mark.django_db
 commits = pytest.mark.django_db(transaction=True)
 
 DSN = "https://key@o1.ingest.sentry.invalid/1"
-IS_2 = sentry_sdk.VERSION.startswith("2.")
 TRACE = "ab" * 16
 VISITOR = {
     "traceparent": f"00-{TRACE}-{'cd' * 8}-01",
@@ -107,7 +106,7 @@ class OpenTelemetry:
 
 
 class Sentry(sentry_sdk.Transport):
-    """Collects what either major version sends. Its organisation is number 1."""
+    """Collects what the SDK sends. Its organisation is number 1."""
 
     def __init__(self, monkeypatch, **options):
         super().__init__(DEFAULT_OPTIONS | {"dsn": DSN})
@@ -120,7 +119,6 @@ class Sentry(sentry_sdk.Transport):
             integrations=[LoggingIntegration(event_level=logging.ERROR), DedupeIntegration()],
             **options,
         )
-        self.streams = not IS_2 or "trace_lifecycle" in options
         monkeypatch.setattr(sentry_sdk.Scope.get_global_scope(), "client", client)
 
     def capture_envelope(self, envelope):
@@ -128,13 +126,6 @@ class Sentry(sentry_sdk.Transport):
             sent = item.payload.json
             if item.type == "event":
                 self.events.append(sent)
-            elif item.type == "transaction":
-                trace = sent["contexts"]["trace"]
-                self.spans.append(
-                    sent
-                    | trace
-                    | {"name": sent["transaction"], "data": trace.get("data") or sent.get("extra", {})}
-                )
             elif item.type == "span":
                 for span in sent["items"]:
                     data = {name: each["value"] for name, each in span["attributes"].items()}
@@ -144,12 +135,8 @@ class Sentry(sentry_sdk.Transport):
     def request(self):
         headers = VISITOR | {"baggage": f"sentry-org_id=1,{VISITOR['baggage']}"}
         with sentry_sdk.isolation_scope():
-            if self.streams:
-                sentry_sdk.traces.continue_trace(headers)
-                span = sentry_sdk.traces.start_span(name="request")
-            else:
-                span = sentry_sdk.start_transaction(sentry_sdk.continue_trace(headers, name="request"))
-            with span:
+            sentry_sdk.continue_trace(headers)
+            with sentry_sdk.traces.start_span(name="request"):
                 yield
 
     def runs(self):
@@ -157,7 +144,7 @@ class Sentry(sentry_sdk.Transport):
         return [
             TracedRun(
                 span["trace_id"] == TRACE,
-                bool(span.get("links") or span["data"].get("backwave.enqueue.trace_id")),
+                bool(span.get("links")),
                 None if span["status"] == "ok" else span["data"]["error.type"],
             )
             for span in sorted(self.spans, key=lambda span: span["start_timestamp"])
@@ -169,18 +156,7 @@ def strict(monkeypatch):
     return Sentry(monkeypatch, strict_trace_continuation=True)
 
 
-def streaming(monkeypatch):
-    return Sentry(monkeypatch, trace_lifecycle="stream")
-
-
-#: The ways to trace that the installed SDK has.
-STRICT = [strict] if "strict_trace_continuation" in DEFAULT_OPTIONS else []
-KINDS = [
-    OpenTelemetry,
-    Sentry,
-    *STRICT,
-    *([streaming] if IS_2 and "trace_lifecycle" in DEFAULT_OPTIONS else []),
-]
+KINDS = [OpenTelemetry, Sentry, strict]
 
 
 @pytest.fixture(autouse=True)
@@ -258,9 +234,6 @@ def test_tracing_error_does_not_fail_the_enqueue(kind, broken, start_tracing, mo
     assert "action=trace_failed" in caplog.text
 
 
-SPAN = "sentry_sdk.tracing.Transaction" if IS_2 else "sentry_sdk.traces.Span"
-
-
 @pytest.mark.parametrize(
     ("kind", "broken"),
     [
@@ -268,8 +241,8 @@ SPAN = "sentry_sdk.tracing.Transaction" if IS_2 else "sentry_sdk.traces.Span"
         (OpenTelemetry, "opentelemetry.sdk.trace.Span.record_exception"),
         (OpenTelemetry, "opentelemetry.sdk.trace.Span.end"),
         (Sentry, "sentry_sdk.isolation_scope"),
-        (Sentry, f"{SPAN}.__enter__"),
-        (Sentry, f"{SPAN}.__exit__"),
+        (Sentry, "sentry_sdk.traces.Span.__enter__"),
+        (Sentry, "sentry_sdk.traces.Span.__exit__"),
         (Sentry, "sentry_sdk.capture_exception"),
     ],
 )
@@ -434,17 +407,15 @@ def test_a_senders_baggage_stays_out_of_what_its_handler_enqueues(kind, start_tr
 
 
 @pytest.mark.parametrize("organisation", [1, 2, None])
-@pytest.mark.parametrize("kind", STRICT or [Sentry])
 @commits
 def test_strict_trace_continuation_accepts_only_messages_of_our_organisation(
-    kind,
     organisation,
     start_tracing,
     payments,  # noqa: F811
 ):
-    library = start_tracing(kind)
+    library = start_tracing(strict)
     payments.fail(1), payments.apply(make_traced_delivery(organisation)), payments.then.clear(), run_jobs()
-    assert [run.joined for run in library.runs()] == [organisation == 1 or not STRICT] * 2
+    assert [run.joined for run in library.runs()] == [organisation == 1] * 2
 
 
 @pytest.mark.parametrize("error", [KeyError, partial(GiveUp, "no")])

@@ -67,7 +67,7 @@ KILLED_COMMAND = """
 import os
 from django.core.management import call_command
 from django.db import transaction
-from django_backwave.compat import task_enqueued
+from django.tasks.signals import task_enqueued
 
 def kill_at_second_job(task_result, **_):
     if "second" in [*task_result.args, *task_result.kwargs.values()]:

@@ -4,9 +4,8 @@ import re
 from importlib import import_module
 
 import pytest
-from celery import VERSION, Task
+from celery import Task
 from celery.app.task import Context
-from celery.beat import Scheduler
 
 from django_backwave import schedules
 from django_backwave.client import registry
@@ -95,7 +94,7 @@ def test_entry_headers_are_sent_and_is_same_work_as_ignores_the_sender_header(ru
 
     message = Message.from_job(Job.objects.get(name="add"))
     assert message.headers["colour"] == "red"
-    assert message.headers.get("celery_beat_task", False) == (VERSION >= (5, 7))  # Celery's own header
+    assert message.headers["celery_beat_task"] is True  # Celery's own header
     assert SENDER_HEADER not in headers
     assert message.is_same_work_as(message._replace(headers=message.headers | {SENDER_HEADER: "another"}))
 
@@ -109,30 +108,9 @@ def test_a_failed_send_fails_the_schedules_job_with_its_own_error(run_beat_entry
     assert "Message Error" not in caplog.text
 
 
-@pytest.fixture
-def emulate_celery_5_5_beat(monkeypatch):
-    """Send entries as Celery 5.5 does, which passes no headers of its own."""
-
-    def apply_async(self, entry, producer, advance):
-        self.app.tasks[entry.task].apply_async(entry.args, entry.kwargs, **entry.options)
-
-    monkeypatch.setattr(Scheduler, "apply_async", apply_async)
-
-
-@pytest.mark.usefixtures("emulate_celery_5_5_beat")
-def test_the_headers_of_a_route_are_sent(run_beat_entry, tasks, monkeypatch):
-    router = tasks.app.amqp.router
-    monkeypatch.setattr(router, "routes", [lambda *args, **kwargs: {"headers": {"tenant": "acme"}}])
-
-    run_beat_entry("add", 1, 2)
-
-    assert Message.from_job(Job.objects.get(name="add")).headers["tenant"] == "acme"
-
-
-@pytest.mark.usefixtures("emulate_celery_5_5_beat")
-def test_a_task_class_can_pass_headers_of_its_own(run_beat_entry, tasks, monkeypatch, operator_client):
+def test_a_task_class_can_replace_the_headers(run_beat_entry, tasks, monkeypatch, operator_client):
     def apply_async(self, *args, **options):
-        return Task.apply_async(self, *args, headers={"tenant": "acme"}, **options)
+        return Task.apply_async(self, *args, **options | {"headers": {"tenant": "acme"}})
 
     monkeypatch.setattr(type(tasks.app.tasks["add"]), "apply_async", apply_async)
 

@@ -53,7 +53,6 @@ class UnhashableDecorator:
 
     def __post_init__(self):
         update_wrapper(self, self.function)
-        self.__annotations__ = self.function.__annotations__  # Celery 5.3 needs it
         if not self.keeps_function:
             del self.__wrapped__
 

@@ -7,7 +7,7 @@ from itertools import count
 from unittest import mock
 
 import pytest
-from celery import VERSION, chord, group, signals
+from celery import chord, group, signals
 from celery.exceptions import NotRegistered, SoftTimeLimitExceeded, TimeLimitExceeded
 from django.db import OperationalError, connection, connections
 
@@ -24,7 +24,6 @@ from django_backwave.store.settle.settle import settle
 from django_backwave.testing import run_jobs
 from tests.store.races import has_lock_waiters, needs_row_locks
 from tests.support.processes import read_journal, wait_until
-from tests.support.skips import NEEDS_NEW_CELERY
 
 pytestmark = pytest.mark.django_db
 
@@ -63,7 +62,6 @@ def test_a_chain_in_a_chord_is_counted_once_after_a_requeue(tasks, chord_member_
     assert (read_journal(tasks.JOURNAL), sorted(chord_member_states)) == (["last"], [count, "SUCCESS"])
 
 
-@pytest.mark.skipif(VERSION < (5, 7), reason=NEEDS_NEW_CELERY)  # 5.6 fails no later step that is a chord
 def test_a_member_that_ends_in_a_chord_of_its_own_is_counted_once_after_a_requeue(tasks, chord_member_states):
     inner = tasks.books.si("shop") | group(tasks.add.si(1, 1), tasks.add.si(2, 2)) | tasks.total.s()
     chord([inner, tasks.spell.si(1)])(tasks.note.s())

@@ -85,8 +85,6 @@ def test_opentelemetry_follows_a_task_through_its_retry_and_its_chain(tasks):
     exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     CeleryInstrumentor().instrument(tracer_provider=provider)
-    # An older Celery's sender misses new receivers once an earlier test's receiver has been collected.
-    vars(tasks.app.amqp).pop("send_task_message", None)
     try:
         (tasks.flaky.s(1) | tasks.fail.s()).delay()
         run_jobs(until=timedelta(minutes=1), raise_errors=False)

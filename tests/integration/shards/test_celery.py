@@ -2,7 +2,6 @@
 
 import pytest
 from asgiref.sync import async_to_sync
-from celery import VERSION
 from django.db import connection, transaction
 
 from django_backwave import job, on_shard, why
@@ -10,7 +9,6 @@ from django_backwave.exceptions import ForeignTransaction, InvalidShard
 from django_backwave.testing import enqueued_jobs, run_jobs
 from tests.contrib.celery.conftest import celery_folder, tasks  # noqa: F401
 from tests.integration.shards.support import ALIASES, SHARDED
-from tests.support.skips import NEEDS_NEW_CELERY
 
 pytestmark = [*SHARDED]
 
@@ -34,7 +32,6 @@ def test_a_task_follows_the_transaction_and_its_chain_stays_in_that_shard(projec
     assert ([run.result.database for run in run_jobs()], chain.result) == (["us", "us"], 7)
 
 
-@pytest.mark.skipif(VERSION < (5, 4), reason=NEEDS_NEW_CELERY)  # for delay_on_commit()
 def test_on_shard_applies_to_coroutines_and_delay_on_commit(project):
     async def sends():
         project.add.delay(1, 1)
