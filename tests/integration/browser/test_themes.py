@@ -205,3 +205,11 @@ def test_second_click_of_a_double_click_submits_no_form(browser, open_admin_page
     """)
 
     assert submitted == [0, 1]
+
+
+def test_breadcrumbs_stand_on_one_line(browser, open_admin_page, theme):
+    open_admin_page("pause/")
+
+    lines = {each.location["y"] for each in browser.all(".bw-breadcrumbs li")}
+
+    assert len(lines) == (0 if theme == "unfold" else 1)  # Unfold shows its own in the header
