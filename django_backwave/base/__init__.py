@@ -2,6 +2,7 @@
 
 - ``ids.py`` generates job ids, ``timestamps.py`` converts datetimes, and ``durations.py`` formats durations.
 - ``secret.py`` has ``Secret``, ``encryption.py`` encrypts it, and ``masking.py`` hides it in errors and logs.
+- ``extras.py`` refuses a library that is older than its extra requires.
 - ``reprs.py`` shortens a value for a message.
 - ``internal_signals.py`` has the private signals for ``contrib``.
 - ``task_receivers.py`` checks whether Django's task signals have receivers.

@@ -8,6 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from django.apps import apps
 from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
 
@@ -164,7 +165,7 @@ def test_startup_fails_if_the_settings_use_an_old_celery_or_sentry(install, sett
     settings.BACKWAVE = configured
 
     with pytest.raises(ImproperlyConfigured, match=r"but 2\.0\.0 is installed"):
-        extras.require_at_startup()
+        apps.get_app_config("django_backwave").ready()
 
 
 @pytest.mark.parametrize("configured", [{}, {"AROUND": None, "ON_ENQUEUE": 7, "RABBITMQ": None}, "no dict"])
