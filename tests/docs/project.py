@@ -24,8 +24,7 @@ class Project:
         self.app_folder = folder / "shop"
         self.app_folder.mkdir()
         self.write(__init__="", settings=settings, **modules)
-        # `make test-huey-2` puts an older version of a library into the path.
-        path = os.pathsep.join(filter(None, [str(folder), str(ROOT), os.environ.get("PYTHONPATH")]))
+        path = os.pathsep.join([str(folder), str(ROOT)])
         self._environment = child_environment(DJANGO_SETTINGS_MODULE="shop.settings", PYTHONPATH=path)
 
     def write(self, **modules):

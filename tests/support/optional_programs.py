@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 from importlib.util import find_spec
 from typing import NoReturn
 
@@ -24,7 +25,8 @@ def require_program(program: str, *, package: str | None = None) -> str:
 
 def require_module(module: str) -> None:
     """End the test unless a Python package of the extra `dev` is installed."""
-    if find_spec(module) is None:
+    # find_spec() raises for a loaded module that has replaced itself, as kombu does.
+    if module not in sys.modules and find_spec(module) is None:
         _skip_or_fail(f"needs {module}: install it with `make venv`")
 
 

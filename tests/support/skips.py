@@ -1,1 +1,0 @@
-"""Reasons for skips that several modules share."""
