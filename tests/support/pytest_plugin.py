@@ -57,9 +57,11 @@ def pytest_collection_finish() -> None:
     gc.set_threshold(20_000)
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """Have two processes for each core: half of the time goes into waiting for other processes."""
-    return 2 * (os.cpu_count() or 1)
+@pytest.hookimpl(tryfirst=True)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Have a process for each core, or two if slow tests take part: they spend half of their time waiting."""
+    per_core = 1 if config.getoption("markexpr") == "not slow" else 2
+    return per_core * (os.process_cpu_count() or 1)
 
 
 @pytest.hookimpl(trylast=True)
