@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import Any
 
 from django_backwave import conf
-from django_backwave.base import extras
 from django_backwave.base.secret import Secret
 from django_backwave.core.text.jsontext import SECRET_TAG
 from django_backwave.exceptions import MissingEncryptionKey
@@ -20,8 +19,6 @@ except ImportError:
     IS_INSTALLED = False
 else:
     IS_INSTALLED = True
-
-_VERSION_PROBLEM = extras.find_version_problem("encryption")
 
 HOW_TO_INSTALL = 'Install the extra: pip install "django-backwave[encryption]"'
 HOW_TO_MAKE_KEY = (
@@ -41,8 +38,6 @@ def find_configuration_problem() -> tuple[str, str] | None:
     keys, setting = conf.value("ENCRYPTION_KEYS"), "BACKWAVE['ENCRYPTION_KEYS']"
     if not IS_INSTALLED:
         return f"{setting} needs the package cryptography, which is not installed.", HOW_TO_INSTALL
-    if _VERSION_PROBLEM:
-        return _VERSION_PROBLEM
     if not isinstance(keys, list | tuple):
         return f"{setting} must be a list of keys, got {type(keys).__name__}.", HOW_TO_MAKE_KEY
     if not keys:

@@ -1,7 +1,8 @@
 """Refuses a library that is older than its extra requires.
 
 pip enforces an extra's version only if the extra is named, and many projects install the library directly.
-Each integration calls ``require()`` when it loads. A library that no integration uses may have any version.
+The app checks those that the settings use, and a module that users import checks its own. A library that no
+integration uses may have any version.
 """
 
 import re
@@ -32,40 +33,38 @@ LIBRARIES = {
 }
 
 
-def find_version_problem(extra: str) -> tuple[str, str] | None:
-    """Return that an extra's library is too old and the remedy, or None if it is new enough or missing."""
-    library = LIBRARIES[extra]
-    installed = _installed_version(library)
-    if installed is None or _sort_key(installed) >= _sort_key(library.minimum):
-        return None
-    return (
-        f"django-backwave needs {library.distribution} {library.minimum} or newer, "
-        f"but {installed} is installed.",
-        f'Upgrade it: pip install "{library.distribution}>={library.minimum}"',
-    )
-
-
 def require(extra: str) -> None:
-    """Raise ImproperlyConfigured if an extra's library is too old.
+    """Raise ImproperlyConfigured if an extra's library is too old. Other checks report a missing one.
 
     An ImportError would not do, because callers take that for a missing library and go on without it.
     """
-    if problem := find_version_problem(extra):
-        raise ImproperlyConfigured(" ".join(problem))
+    library = LIBRARIES[extra]
+    installed = _installed_version(library)
+    if installed is not None and _sort_key(installed) < _sort_key(library.minimum):
+        raise ImproperlyConfigured(
+            f"django-backwave needs {library.distribution} {library.minimum} or newer, but {installed} is "
+            f'installed. Upgrade it: pip install "{library.distribution}>={library.minimum}"'
+        )
 
 
 def require_at_startup() -> None:
-    """Stop any process, even one that runs no checks, if the settings use an old Celery or Sentry SDK.
+    """Stop any process, even one that runs no checks, if the settings use a library that is too old.
 
-    Otherwise each ``delay()`` would fail in its view, and Sentry would run without the filters for secrets.
+    Otherwise enqueues would fail in views and in jobs, and Sentry would run without the filters for secrets.
     """
-    if conf.has_celery():
-        require("celery")
-    if has_hook_of("sentry"):
-        require("sentry")
+    is_used_by_extra = {
+        "celery": conf.has_celery(),
+        "encryption": conf.is_set("ENCRYPTION_KEYS") and conf.value("ENCRYPTION_KEYS"),
+        "opentelemetry": _has_hook_of("opentelemetry"),
+        "rabbitmq": conf.is_set("RABBITMQ") and conf.value("RABBITMQ") is not None,
+        "sentry": _has_hook_of("sentry"),
+    }
+    for extra, is_used in is_used_by_extra.items():
+        if is_used:
+            require(extra)
 
 
-def has_hook_of(extra: str) -> bool:
+def _has_hook_of(extra: str) -> bool:
     """Whether ``AROUND`` or ``ON_ENQUEUE`` names a hook of an extra. The settings may be invalid."""
     return any(
         f"django_backwave.contrib.{extra}." in str(conf.value(key))

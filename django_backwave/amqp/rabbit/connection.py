@@ -12,11 +12,8 @@ import pika
 from pika.adapters.select_connection import IOLoop
 
 from django_backwave.amqp.broker_settings import Broker
-from django_backwave.base import extras
 from django_backwave.exceptions import BrokerUnavailable
 from django_backwave.store.database import clock
-
-extras.require("rabbitmq")
 
 HEARTBEAT_SECONDS = 30
 CONNECT_TIMEOUT_SECONDS = 10.0
