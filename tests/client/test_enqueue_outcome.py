@@ -42,7 +42,6 @@ from django_backwave.store.enqueue import enqueue as door
 from django_backwave.testing import run_jobs
 from tests.api import handlers
 from tests.app.models import Entry
-from tests.store.races import needs_row_locks
 from tests.support.databases import parse_url
 from tests.support.postgres_server import CONFIGURATION, PostgresServer
 
@@ -329,8 +328,8 @@ def test_backwave_atomic_works_as_a_decorator():
         durably()
 
 
+@pytest.mark.only_on("postgres", "mysql")
 def test_backwave_atomic_does_not_confirm_receipts_of_other_threads():
-    needs_row_locks()
     inside, done = threading.Event(), threading.Event()
     results = []
 

@@ -24,10 +24,7 @@ class PrintingSpanProcessor(SpanProcessor):
 class StderrTransport(sentry_sdk.Transport):
     def capture_envelope(self, envelope):
         for item in envelope.items:
-            if item.type == "transaction":  # of 2.x, which sends it in the thread that ends it
-                for span in item.payload.json["spans"]:
-                    print_span("sentry", span["description"])
-            elif item.type == "event":
+            if item.type == "event":
                 sys.stderr.write(f"event {item.payload.json.get('transaction')}\n")
 
 

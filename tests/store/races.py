@@ -23,7 +23,10 @@ WAIT_TIMEOUT = 60.0  # seconds until a race that hangs is given up
 
 
 def needs_row_locks() -> None:
-    """Skip a test about two open transactions where only one can write at a time."""
+    """Skip a test about two open transactions where only one can write at a time.
+
+    Use it only in a folder that is repeated on the servers. Elsewhere, mark the test with `only_on`.
+    """
     if not has_row_locks("default"):
         pytest.skip("needs row locks")
 

@@ -107,6 +107,7 @@ assert MigrationRecorder.Migration.objects.filter(app="django_backwave", name="0
 """
 
 
+@pytest.mark.repeat_on("postgres", "mysql")
 def test_data_migration_that_sorts_before_ours_can_send_a_task(tasks, tmp_path):
     is_file = connection.vendor == "sqlite"
     name = str(tmp_path / "db") if is_file else f"{connection.settings_dict['NAME']}_unmigrated"

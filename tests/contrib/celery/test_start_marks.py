@@ -9,7 +9,7 @@ from django_backwave.core.work import AttemptKey
 from django_backwave.store.operate import actions
 from django_backwave.store.running import celery_marks, marks
 from tests.store.postgres.support import INSERT_MANY_JOBS, prepared_statements
-from tests.store.races import needs_row_locks, run_behind_transaction
+from tests.store.races import run_behind_transaction
 from tests.support.factories import WORKER, claimed_job, job_with_expired_lease, second_connection
 
 pytestmark = pytest.mark.repeat_on("postgres", "mysql")
@@ -44,9 +44,9 @@ def test_stored_start_mark_may_record_two_earlier_successes():
     assert [celery_marks.has_succeeded(each.key, using="default") for each in earlier] == [True, True, False]
 
 
+@pytest.mark.only_on("postgres", "mysql")
 @committing
 def test_mark_started_waits_for_an_uncommitted_cancel_and_returns_false():
-    needs_row_locks()
     job = claimed_job(now=None)
 
     assert not run_behind_transaction(

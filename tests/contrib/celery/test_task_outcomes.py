@@ -22,7 +22,7 @@ from django_backwave.store.common.claim_types import ClaimRequest
 from django_backwave.store.running import celery_marks as store
 from django_backwave.store.settle.settle import settle
 from django_backwave.testing import run_jobs
-from tests.store.races import has_lock_waiters, needs_row_locks
+from tests.store.races import has_lock_waiters
 from tests.support.processes import read_journal, wait_until
 
 pytestmark = pytest.mark.django_db
@@ -141,10 +141,10 @@ def test_cancelled_task_can_retry_as_a_new_job_after_a_requeue(tasks):
     assert run_and_get_outcomes() == ["succeeded"] * 2
 
 
+@pytest.mark.only_on("postgres", "mysql")
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("terminate", [False, True])
 def test_revoke_concurrent_with_a_retry_commit_cancels_the_new_job(tasks, terminate):
-    needs_row_locks()
     sent, write, revokes = tasks.flaky.delay(1, queue="mail", countdown=3600), OutgoingTask.write, []
 
     def closing(function, **options):

@@ -1,7 +1,9 @@
 """The Python calls that a worker makes for each job of a drain must not grow.
 
 Each feature adds a little to every job, and timings are too noisy to show that. A count is the same on a busy
-machine. `calls.json` has the accepted ones; `BACKWAVE_TEST_RECORD=1` writes today's there.
+machine. `calls.json` has the accepted ones, and this command writes today's there:
+
+    BACKWAVE_TEST_RECORD=1 make test-slow PATHS=tests/performance/worker PYTEST=-n0
 """
 
 import json

@@ -23,7 +23,6 @@ from django_backwave.worker.running.execution import Execution
 from django_backwave.worker.running.outcomes import BUSY_DELAY_SECONDS
 from django_backwave.worker.running.state import ResolvedHandler, SharedAttemptSettings
 from tests.app.models import Entry
-from tests.store.races import needs_row_locks
 from tests.support.factories import (
     NOW,
     WORKER,
@@ -64,6 +63,7 @@ def job_state_and_attempts(job):
 # Killed, frozen, cut off.
 
 
+@pytest.mark.repeat_on("postgres", "mysql")
 def test_worker_frozen_in_context_atomic_past_its_lease_causes_no_duplicate_writes(tmp_path):
     """SQLite has one lock for all, so that there nobody takes over until it wakes up."""
     with worker_frozen_in_transaction(tmp_path / "job", "atomic.write_in_block") as (frozen, held):
@@ -92,9 +92,9 @@ def test_worker_frozen_in_context_atomic_past_its_lease_causes_no_duplicate_writ
         assert reload_job(held.job).output == "attempt 2"
 
 
+@pytest.mark.only_on("postgres", "mysql")
 def test_a_cancel_that_the_handler_has_not_noticed_does_not_stop_its_success(tmp_path):
     """G8."""
-    needs_row_locks()
     with worker("--poll", "0.1") as process:
         held = BlockingAtomicJob(tmp_path / "job")
         held.wait_for("started 1")
