@@ -315,7 +315,7 @@ class FaultInjector:
         self._later(draw.uniform(2.0, 4.0) * LEASE, undo)
 
     def _lock_the_database(self, draw: random.Random) -> None:
-        with self._stage.locked():
+        with self._stage.locked(while_busy=lambda: self._wait(0)):
             self._wait(draw.uniform(0.2, 1.5) * LEASE)
 
     # Faults that close nothing.

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.stress.chaos.pgbouncer import pooler
 from tests.support.postgres_server import CONFIGURATION, PostgresServer
+from tests.support.processes import wait_until
 from tests.support.tcp_proxy import Proxy
 
 #: The usual limit of a server, so that the monkey fills it quickly.
@@ -48,11 +49,24 @@ class RunDatabase:
         return environment
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Hold SQLite's one write lock, as a long transaction of somebody else's does."""
-        connection = sqlite3.connect(self.file, isolation_level=None, timeout=30)
+    def locked(self, while_busy: Callable[[], object]) -> Iterator[None]:
+        """Hold SQLite's one write lock, as a long transaction of somebody else's does.
+
+        `while_busy` is called between the tries, because a frozen worker keeps the lock until it is thawed.
+        """
+        connection = sqlite3.connect(self.file, isolation_level=None, timeout=0.2)
+
+        def try_to_lock() -> bool:
+            try:
+                connection.execute("BEGIN IMMEDIATE")
+            except sqlite3.OperationalError as error:
+                if not error.sqlite_errorname.startswith("SQLITE_BUSY"):
+                    raise
+                while_busy()
+            return connection.in_transaction
+
         try:
-            connection.execute("BEGIN IMMEDIATE")
+            wait_until(try_to_lock)
             yield
         finally:
             connection.close()
