@@ -74,7 +74,8 @@ def test_the_transaction_of_a_frozen_worker_ends_with_its_lease(tmp_path, kind):
 
     assert attempt_history(job) == [(1, "abandoned"), (2, "succeeded")]
     assert Account.objects.get().cents == 1
-    assert not first.lines_with("ERROR")
+    # asgiref drops the error of a call that fails just as its task is cancelled, and asyncio then logs that.
+    assert first.lines_with("ERROR") == first.lines_with("ERROR", "Future exception was never retrieved")
 
 
 @pytest.mark.slow
