@@ -41,7 +41,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [store, stress, worker, features, other] # SLOW_PARTS in the Makefile
+        part: [store, fuzz, chaos, worker, features, integration, other] # SLOW_PARTS in the Makefile
     services: *mariadb
     env: *mariadb_url
     steps:
