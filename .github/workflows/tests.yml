@@ -31,7 +31,7 @@ jobs:
       - &install_programs
         run: apt-get update && apt-get install -y --no-install-recommends chromium chromium-driver pgbouncer prometheus rabbitmq-server redis-server
       - run: make test test-quick check docs
-      - run: make test-guarantees DATABASES="sqlite mysql"
+      - run: make test-guarantees
 
   slow:
     name: slow tests and repeats, ${{ matrix.part }}
